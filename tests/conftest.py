@@ -1,4 +1,4 @@
-"""Settings for all tests: hypothesis, skipped tests, shards, and shared servers."""
+"""Settings for all tests: hypothesis, skipped tests, shards, samples, and shared servers."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import random
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -65,6 +66,19 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     paths = [file.relative_to(config.rootpath).as_posix() for file in files]
     is_wanted = any(part in (None, part_of(path)) and shard in (None, shard_of(path)) for path in paths)
     return True if paths and not is_wanted else None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark all but a few cases of each `sampled` test as slow. Every run chooses the same ones."""
+    quick_cases = defaultdict(list)
+    for item in items:
+        if (marker := item.get_closest_marker("sampled")) and not item.get_closest_marker("slow"):
+            quick_cases[item.nodeid.partition("[")[0], marker.kwargs["cases"]].append(item)
+    for (test, count), cases in quick_cases.items():
+        random.Random(test).shuffle(cases)
+        for case in cases[count:]:
+            case.add_marker(pytest.mark.slow)
 
 
 class ModuleOfTests(pytest.Module):

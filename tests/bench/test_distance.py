@@ -103,6 +103,7 @@ def test_a_watch_counts_for_the_member_of_the_watcher() -> None:
     assert [found[column] for column in summary.COLUMNS] == [10, 40, 30, 900, 900]
 
 
+@pytest.mark.slow
 def test_the_report_names_the_worst_case_and_keeps_a_row_that_failed(tmp_path, monkeypatch, capsys) -> None:
     def measure(system, scenario, *_, **__):
         if system == "etcd" and scenario.link_delay_ms == 15:

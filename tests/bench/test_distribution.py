@@ -1,5 +1,7 @@
 """Distributions of a few times."""
 
+import pytest
+
 from bench.distribution import as_text, bin_width, draw
 from tests.bench.drawing import drawn
 
@@ -23,6 +25,7 @@ def test_bars_stand_side_by_side_on_one_scale() -> None:
     assert as_text({"ours": [1.0] * 100}).splitlines()[-1] == "# is 3 rounds"
 
 
+@pytest.mark.slow
 def test_the_chart_has_all_systems_on_one_scale() -> None:
     ours, theirs = drawn(draw, TIMES, "kill").axes
     assert ours.get_title() == "ours: median 100 ms, 30 to 130 ms, 5 rounds"

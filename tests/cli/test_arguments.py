@@ -36,6 +36,7 @@ def test_an_empty_variable_names_no_endpoints(monkeypatch: pytest.MonkeyPatch) -
         assert endpoints_text(parse("get", "k")) == "127.0.0.1:2379"
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize(
     ("arguments", "key", "value"),
     [
@@ -233,6 +234,7 @@ def test_the_usage_shows_where_a_program_stands(command: str, capsys: pytest.Cap
     assert capsys.readouterr().out.partition("\n\n")[0].endswith(" [-- PROGRAM ...]")
 
 
+@pytest.mark.slow
 def test_help_and_usage_errors_do_not_import_grpc_or_the_server() -> None:
     script = (
         "import sys\n"
@@ -247,6 +249,7 @@ def test_help_and_usage_errors_do_not_import_grpc_or_the_server() -> None:
     assert finished.returncode == 0, finished.stderr
 
 
+@pytest.mark.slow
 def test_the_client_does_not_import_the_server() -> None:
     script = (
         "import sys\n"

@@ -90,6 +90,7 @@ def test_no_cluster(script: Script, arguments: list[str]) -> None:
     assert not script.directory.exists()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("above", "variable"),
     [(10, "QUORUMLOG_CLUSTER_PORT"), (11, "QUORUMLOG_CLUSTER_PORT"), (12, "QUORUMLOG_COORDINATOR_PORT")],

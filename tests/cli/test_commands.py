@@ -139,6 +139,7 @@ def without_header(data: bytes | str) -> Any:
     return parsed
 
 
+@pytest.mark.slow
 def test_json_has_the_shape_of_etcdctl(etcd: str, key: str, five: list[str]) -> None:
     for arguments in (
         ("get", five[0]),

@@ -259,6 +259,7 @@ def test_settings_with_an_unknown_address_are_not_reported_as_moved() -> None:
     assert_one_line(refused("--move", "n1=10.0.0.9"), 2, "n1/quorumlog.toml", "initial-advertise-peer-urls")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("arguments", ["--move n1=10.0.0.9", "n4=10.0.0.4 --metrics --load-balancer db"])
 def test_an_interrupted_update_is_finished_by_the_same_command(
     arguments: str, monkeypatch: pytest.MonkeyPatch
@@ -371,6 +372,7 @@ def test_lost_cas_are_not_replaced() -> None:
     assert_one_line(refused(*THREE), 2, "has no ca folder")
 
 
+@pytest.mark.slow
 def test_after_a_crash_at_any_sync_each_folder_is_whole_and_a_second_run_finishes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

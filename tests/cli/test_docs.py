@@ -44,6 +44,7 @@ def in_a_shell(command: str, endpoint: str, workplace: Path) -> tuple[int, bytes
     return finished.returncode, finished.stdout + finished.stderr
 
 
+@pytest.mark.slow
 def test_every_console_block(etcd: str, workplace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(workplace)
     commands = PAGE.commands()

@@ -304,6 +304,7 @@ def edited_exports(exported: str) -> Iterator[str]:
             yield f"{first}\n{body}\n{last}"
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("server", ["etcd", "quorumlog", "compacted"])
 def test_an_edited_export_revives_no_key(run, etcd, ours, key, file, server) -> None:
     at = etcd if server == "etcd" else ours
@@ -423,6 +424,7 @@ def test_a_filtered_export_moves_to_a_compacted_cluster(run, client, ours, key, 
         assert [target.lease_status(kv.lease).ttl_s for kv in target.get_prefix(key)] == [600, 601, 602]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.parametrize("restored", [["side"], ["live"], ["side", "live"]], ids="+".join)
 def test_the_keys_of_a_backup_keep_the_state_of_their_leases(
@@ -570,6 +572,7 @@ def test_ls(run, client, key) -> None:
     assert key in run("ls")[1].splitlines()
 
 
+@pytest.mark.slow
 def test_ls_does_not_read_the_keys_below_its_level(run, client, key, monkeypatch) -> None:
     async def counting(self, *arguments, **options):
         found = await real(self, *arguments, **options)

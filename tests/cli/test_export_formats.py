@@ -166,6 +166,7 @@ def test_an_endless_string_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         entries('{"key":"' + "k" * 5000, piece_bytes=100)
 
 
+@pytest.mark.slow
 def test_one_large_document_is_read_in_bounded_memory() -> None:
     entry = b'{"key":"a2V5","value":"%s"}' % (b"AAAA" * 25_000)
     file = io.BytesIO(b'{"kvs":[%s]}' % b",".join([entry] * 200))

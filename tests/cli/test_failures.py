@@ -134,6 +134,7 @@ def test_output_that_cannot_be_written(etcd: str, key: str) -> None:
     assert quorumlog("get", key, "--fail-if-missing", endpoints=etcd).status == 0
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("command", "unbuffered"),
     [("get KEY --print-value-only", "1"), ("tables sqlite", "1"), ("--version", ""), ("get --help", "1")],
@@ -164,6 +165,7 @@ def test_a_reader_that_goes_away(etcd: str, key: str) -> None:
     assert (outcome.status, outcome.stderr) == (141, "")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("closed", [0, 1, 2])
 def test_closed_standard_streams(etcd: str, key: str, closed: int) -> None:
     outcome = quorumlog("put", key, "v", endpoints=etcd, preexec_fn=lambda: os.close(closed))

@@ -13,6 +13,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("command", ["outbox list", "tx orphans"])
 def test_a_users_module_gets_the_default(command, tmp_path):
     (tmp_path / "application.py").write_text(APPLICATION)

@@ -59,6 +59,7 @@ def test_the_status_tells_why_a_job_was_skipped(etcd: str, key: str) -> None:
     assert_one_line(quorumlog("lock", key, "--wait", "soon"), 2, "or 0 for no wait")
 
 
+@pytest.mark.slow
 def test_a_user_at_a_terminal_is_told_why_the_lock_waits(
     etcd: str, key: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -69,6 +70,7 @@ def test_a_user_at_a_terminal_is_told_why_the_lock_waits(
         assert ("waiting: others are ahead" in capsys.readouterr().err) is is_terminal
 
 
+@pytest.mark.slow
 async def test_the_winner_leads_until_it_is_terminated(etcd: str, key: str) -> None:
     @asynccontextmanager
     async def elect(*arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:

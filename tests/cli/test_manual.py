@@ -10,6 +10,7 @@ from tests.cli.helpers import quorumlog
 from tests.style.rules import ROOT, read_tree
 
 
+@pytest.mark.slow
 def test_the_list_names_every_page_and_example_file() -> None:
     lines = quorumlog("manual").text.splitlines()[1:]
     word = re.compile(r"[\u4e00-\u9fff]|\S+")  # Chinese has no spaces between words

@@ -72,6 +72,7 @@ async def run(program: list[str], lock: Any = None) -> Exit:
         return await interrupts.run_program(program, "lock", lock, TTL_S)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 async def test_a_signal_ends_children_and_orphans(workers: Workers, number: int) -> None:
     orphan = f"(env -i setsid {WORKER} &)"

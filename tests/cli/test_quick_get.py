@@ -32,6 +32,7 @@ def test_an_answer_is_shown_as_that_of_the_client(etcd, key):
     assert range_json(ask(etcd, key + "none")) == range_json(none)
 
 
+@pytest.mark.slow
 def test_it_answers_without_asyncio_and_the_client(etcd: str) -> None:
     ok(quorumlog("put", "quick", "v", endpoints=etcd))
     script = (

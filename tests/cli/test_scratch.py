@@ -39,6 +39,7 @@ def test_a_signal_leaves_nothing(tmp_path, number):
     assert not os.listdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_the_next_command_removes_the_scratch_of_a_killed_one_whatever_its_file(tmp_path):
     for name in ("monday", "tuesday"):
         interrupt(tmp_path / name, signal.SIGKILL)

@@ -55,6 +55,7 @@ def test_a_command_imports_little_and_collects_no_garbage(etcd, command, used):
     assert collections == "0"
 
 
+@pytest.mark.slow
 def test_a_backup_is_saved_without_importing_the_server(tmp_path):
     server = LocalServer(str(tmp_path / "state"))
     try:

@@ -26,6 +26,7 @@ SAGA = {
 }
 
 
+@pytest.mark.slow
 def test_a_saga(tmp_path) -> None:
     assert f"#   now '01/action http://a/do': timeout {TEXT!r}" in [*as_test(SAGA)]
     program = tmp_path / "test.py"

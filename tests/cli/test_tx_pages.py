@@ -67,6 +67,7 @@ async def test_only_a_caller_that_asks_for_it_gets_a_short_page(url: str, header
     assert bool(page["next_cursor"]) == ("is_short" in page) == (not expected)
 
 
+@pytest.mark.slow
 async def test_a_purge_needs_a_selection_and_a_confirmation(run, monkeypatch) -> None:
     preview = "would purge 4 finished transactions: g21, g14, g7, ...\n"
     assert_one_line(await run("purge", "--yes"), Exit.USAGE, "select them")

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from kvstore.client import SyncClient
 from tests.cli.helpers import assert_one_line, quorumlog
 
@@ -26,6 +28,7 @@ def lines(process: subprocess.Popen[str], count: int) -> list[str]:
     return [process.stdout.readline().rstrip("\n") for _ in range(count)]
 
 
+@pytest.mark.slow
 def test_changes_as_text_as_json_and_for_a_program(etcd: str, key: str, tmp_path: Path) -> None:
     with SyncClient(etcd) as client:
         start = str(client.put(key, "one").header.revision)

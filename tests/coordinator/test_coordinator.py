@@ -121,6 +121,7 @@ def asked(transaction: Transaction) -> Transaction:
     return replace(transaction, digest=digests.digest(transaction))
 
 
+@pytest.mark.slow
 @virtually
 async def test_an_id_belongs_to_its_content_even_when_only_the_outcome_is_left() -> None:
     async with World() as world:
@@ -213,6 +214,7 @@ async def test_large_headers_are_refused_unless_the_transaction_is_stored(monkey
 # --- retries and operators ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_failing_participant_is_retried_and_reported() -> None:
     async with World() as world:
@@ -254,6 +256,7 @@ async def test_a_retry_takes_effect_at_once_while_another_call_is_under_way() ->
         await world.finished("g")
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_stopped_transaction_calls_nobody_any_more() -> None:
     async with World() as world:
@@ -271,6 +274,7 @@ async def test_a_stopped_transaction_calls_nobody_any_more() -> None:
             await world.client.retry("g", "ada")
 
 
+@pytest.mark.slow
 @virtually
 async def test_an_operator_rolls_back_a_stuck_saga() -> None:
     async with World(nodes=2) as world:
@@ -289,6 +293,7 @@ async def test_an_operator_rolls_back_a_stuck_saga() -> None:
         await world.client.roll_back("g", "ada")  # the same answer, as to any retry
 
 
+@pytest.mark.slow
 @virtually
 async def test_when_its_steps_are_done_a_saga_has_succeeded_although_calls_follow() -> None:
     async with World() as world:
@@ -412,6 +417,7 @@ async def test_only_the_same_repair_succeeds_again_after_the_end(op, how, other,
             await world.client.repair("g", key, other, "ada", "why")
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_redirected_call_does_not_wait_for_its_old_participant() -> None:
     async with World() as world:
@@ -485,6 +491,7 @@ async def test_what_was_promised_is_not_rolled_back() -> None:
                 await world.client.roll_back(gid, "ada")
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_long_timeline_keeps_its_first_and_its_last_attempts() -> None:
     async with World() as world:
@@ -629,6 +636,7 @@ async def test_a_node_that_is_stopped_records_what_is_under_way() -> None:
 # --- time ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtually
 async def test_an_outage_of_the_whole_cluster_causes_no_timeouts() -> None:
     async with World(nodes=2) as world:
@@ -646,6 +654,7 @@ async def test_an_outage_of_the_whole_cluster_causes_no_timeouts() -> None:
         assert (await world.finished("g")).status is Status.SUCCEED
 
 
+@pytest.mark.slow
 @virtually
 async def test_finished_transactions_are_removed_before_their_outcome() -> None:
     async with World() as world:
@@ -667,6 +676,7 @@ async def test_finished_transactions_are_removed_before_their_outcome() -> None:
         assert [key.rpartition("/")[0] for key in left] == [keys.REGISTRY], "only a heartbeat"
 
 
+@pytest.mark.slow
 @virtually
 async def test_retention_counts_from_the_end_of_a_transaction() -> None:
     async with World() as world:
@@ -781,6 +791,7 @@ async def test_a_transaction_starts_at_once_wherever_it_was_submitted() -> None:
         assert asyncio.get_running_loop().time() - began_s < 1
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("index", [keys.status_prefix(Status.SUBMITTED), keys.ATTENTION])
 @virtually
 async def test_changes_during_a_read_are_not_lost(index: str) -> None:

@@ -183,12 +183,14 @@ def damage(write: Write, key: str, caplog, *, while_running: bool) -> None:
         raise
 
 
+@pytest.mark.slow
 def test_every_kind_of_record_is_covered_and_readable():
     items, _ = populated()
     assert {key: schema.problem(key, item.value) for key, item in items.items()} == dict.fromkeys(items)
     assert {*map(schema.kind_of, items)} == {*schema._KINDS}
 
 
+@pytest.mark.slow
 def test_a_record_that_is_not_json(caplog):
     for number, key in enumerate(one_of_each_kind()):
         damage(Write(puts={key: VALUES[0]}), key, caplog, while_running=number % 2 == 0)
@@ -302,6 +304,7 @@ async def test_a_waiting_request_learns_of_the_damage():
             await asyncio.wait_for(waiting, 1)
 
 
+@pytest.mark.slow
 @virtually
 async def test_retention_passes_over_a_damaged_transaction():
     async with World() as world:
@@ -371,6 +374,7 @@ def deletion(prefix: str) -> Write:
     return Write(deleted_ranges=[(prefix, prefix_end(prefix))])
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("is_listed", [True, False], ids=["each change arrives", "the changes are lost"])
 @pytest.mark.parametrize("prefix", [P, keys.REGISTRY, keys.STATUS, keys.GROUP])
 @virtually

@@ -66,6 +66,7 @@ async def test_each_due_time_starts_one_workflow_however_many_workers_run() -> N
         assert transaction.tags == ("report", "r")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("missed", "numbers"), [("last", [4]), ("all", [1, 2, 3, 4]), ("none", [])])
 @virtually
 async def test_what_was_missed_begins_as_the_schedule_says(missed: str, numbers: list[int]) -> None:
@@ -96,6 +97,7 @@ async def test_a_node_may_die_at_any_moment() -> None:
     assert at > 5
 
 
+@pytest.mark.slow
 @virtually
 async def test_an_operator_pauses_resumes_and_removes() -> None:
     async with World(1) as world:
@@ -121,6 +123,7 @@ async def test_an_operator_pauses_resumes_and_removes() -> None:
         await schedules.remove("r", "shop")  # removing is idempotent
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_workflow_that_was_started_by_hand_is_not_started_again() -> None:
     async with World(1) as world:
@@ -134,6 +137,7 @@ async def test_a_workflow_that_was_started_by_hand_is_not_started_again() -> Non
         assert (await claim(world, "p1", gid)).result == "7"
 
 
+@pytest.mark.slow
 @virtually
 async def test_another_service_cannot_suppress_a_workflow_by_taking_its_id() -> None:
     async with World(1) as world:
@@ -191,6 +195,7 @@ async def test_a_node_that_starts_knows_the_schedules() -> None:
         assert begun(world) == names(world, began, 1)
 
 
+@pytest.mark.slow
 @virtually
 async def test_many_due_schedules_do_not_delay_a_heartbeat() -> None:
     """It would lose its workflows."""

@@ -183,6 +183,7 @@ async def test_a_node_whose_index_is_behind_decides_from_the_store() -> None:
         assert ((await world.client.get("g")).status, await journal(world)) == (Status.ABORTING, ["cancel"])
 
 
+@pytest.mark.slow
 @virtually
 async def test_the_result_stays_as_long_as_the_id() -> None:
     async with World(1) as world:

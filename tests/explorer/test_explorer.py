@@ -30,11 +30,13 @@ def assert_safe(result):
     assert result.violation is None, "\n".join(["", *result.trace])
 
 
+@pytest.mark.sampled(cases=15)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_short_run_is_safe(name):
     assert_safe(explore(StateSpace(MODELS[name], NO_BUG), SHORT_RUN_STATES))
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize("bug", sorted(OFFER_BUGS.keys() - {"offers-before-acknowledgement"}))
 def test_a_short_run_finds_a_missing_guard_of_follower_commit(bug):
     """The follower's own guards make up for the one that is left out here, so only a walk's rules find it."""
@@ -90,6 +92,7 @@ def test_a_violation_is_printed_as_a_trace_that_can_be_saved(capsys):
     check_trace(trace)
 
 
+@pytest.mark.slow
 def test_a_failed_walk_is_printed_with_its_command_and_a_trace_that_can_be_saved(capsys):
     assert main(["--walks", "0:500", "--plant", "read-joins-running-round"]) == 1
     output = capsys.readouterr().out

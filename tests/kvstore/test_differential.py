@@ -7,6 +7,7 @@ import pytest
 from tests.kvstore.differential import run_history
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", [9, 11, 30, 995119779])
 def test_members_agree_whatever_their_pace(tmp_path: Path, seed: int) -> None:
     assert run_history(seed, tmp_path) > 20

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -107,6 +108,7 @@ def test_the_balance_is_right_after_any_faults(calls: list[Call], goes_back: set
         assert bank.balance() == START - 30 * done
 
 
+@pytest.mark.slow
 def test_a_participant_is_killed_between_any_two_statements(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.library.killed", str(tmp_path / "bank.db")]
     killed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()

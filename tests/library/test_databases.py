@@ -242,6 +242,7 @@ def test_a_statement_as_the_whole_work(shop: Shop) -> None:
     assert shop.sold() == 1
 
 
+@pytest.mark.sampled(cases=2)
 def test_messages_from_the_work_to_a_relay(shop: Shop) -> None:
     shop.use(outbox.create_table)
     url = f"http://127.0.0.1:{free_port()}/nobody"
@@ -258,6 +259,7 @@ def test_messages_from_the_work_to_a_relay(shop: Shop) -> None:
     assert not shop.use(outbox.drop, message)
 
 
+@pytest.mark.sampled(cases=2)
 def test_reservations(shop: Shop) -> None:
     shop.use(reservations.create_table)
     shop.call("action")  # sells the apple with the id 1
@@ -319,6 +321,7 @@ def test_a_driver_that_the_barrier_cannot_await() -> None:
         check_source(aiosqlite.Connection(sqlite3.connect, 64))
 
 
+@pytest.mark.slow
 def test_sqlalchemy_without_greenlet(tmp_path: Path) -> None:
     """SQLAlchemy needs it for asyncio, and does not install it by itself."""
     code = """

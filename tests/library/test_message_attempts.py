@@ -144,6 +144,7 @@ async def test_a_refused_attempt_leaves_the_first_one_its_whole_timeout(sender: 
         assert await second == (1 if sender == "plain" else OutcomeUnknown)
 
 
+@pytest.mark.sampled(cases=10)
 @pytest.mark.parametrize("check_back", ["http://a/ask", "http://a/by-hand"])
 @pytest.mark.parametrize("sender", SENDERS)
 @pytest.mark.parametrize(

@@ -84,18 +84,21 @@ def test_no_distribution_needs_symbolic_links():
     assert not [path for path in sources if path.is_symlink()]
 
 
+@pytest.mark.slow
 def test_it_needs_nothing_of_the_server(python_without_server):
     assert "No module named 'coordinator'" in python_without_server("-c", "import coordinator").stderr
     finished = python_without_server("-c", USE)
     assert (finished.stdout, finished.stderr) == ("saga\n", "")
 
 
+@pytest.mark.slow
 def test_modules_of_a_service_may_have_the_names_of_the_server(tmp_path):
     for name in ("coordinator", "kvstore", "raft", "ngrpc"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('the wrong module')")
     assert output_of(sys.executable, "-c", USE, cwd=tmp_path) == "saga\n"
 
 
+@pytest.mark.slow
 def test_without_the_server_it_has_three_commands(python_without_server):
     assert "CREATE TABLE" in python_without_server("-m", "quorumlog", "tables", "sqlite").stdout
     assert "quorumlog outbox relay" in python_without_server("-m", "quorumlog", "outbox", "--help").stdout
@@ -117,6 +120,7 @@ def test_a_misspelled_name_is_an_import_error():
         from quorumlog import Sega  # noqa: F401
 
 
+@pytest.mark.slow
 def test_exceptions_pass_through_a_process_pool():
     kinds = [kind for kind in vars(errors).values() if inspect.isclass(kind) and issubclass(kind, Exception)]
     arguments = {errors.Refused: ("sold out",), errors.StepFailed: ("charge", 2, "no answer")}

@@ -54,6 +54,7 @@ def ask(request: pytest.FixtureRequest, bank: Bank) -> Callable[..., tuple[int, 
     return ask
 
 
+@pytest.mark.sampled(cases=13)
 @pytest.mark.parametrize(
     ("payload", "status", "answer"),
     [

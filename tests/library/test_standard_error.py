@@ -108,6 +108,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("ending", "status"), ENDINGS.items())
 @pytest.mark.parametrize("resumes", [True, False])
 def test_an_exit_writes_the_last_lines_in_order_or_gives_up(ending: str, status: int, resumes: bool) -> None:

@@ -161,6 +161,7 @@ def annotated_values(leaves):
     return kinds.flatmap(lambda pair: st.tuples(st.just(pair[0]), pair[1]))
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(annotated_values(CARRIED), st.booleans())
 def test_supported_types_arrive_equal(pair, knows_the_receiver):

@@ -19,6 +19,7 @@ def run(seeds: range, path: Path, simulation: type[Simulation] = Simulation) -> 
     return sum((simulation(seed, path / str(seed)).run() for seed in seeds), Counter())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds",
     [range(8), *(pytest.param(range(first, first + 24), marks=pytest.mark.slow) for first in (8, 32, 56))],
@@ -48,6 +49,7 @@ def trusts_itself(own: Vote, *_: object, **__: object) -> Vote:
     return Vote(own.outcomes, own.outcomes.last_index)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [

@@ -143,6 +143,7 @@ async def test_messages_of_any_size(stub: Any, echo: Any, size: int) -> None:
     assert len((await stub.Up([text, text])).text) == 2 * size + 1
 
 
+@pytest.mark.sampled(cases=3)
 async def test_many_at_a_time(stub: Any, echo: Any) -> None:
     texts = [echo.Text(text=str(number) * (number % 50)) for number in range(300)]
     assert await asyncio.gather(*map(stub.Once, texts)) == texts

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from ngrpc import options
 from ngrpc.options import Settings
 from tests.docs.pages import Command, Page
@@ -15,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 OPTION = re.compile(r"^ {4}(n?grpc\.\w+)(?: {2,40}(\d+))?  ", re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_the_example(tmp_path: Path) -> None:
     page = Page.read("ngrpc/README.md")
     assert any(command.shown for command in page.commands())

@@ -93,6 +93,7 @@ def asked(path: bytes, body: bytes) -> bytes:
     return client.output()
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize("seed", range(8))
 async def test_noise(serve: Serve, service: Service, seed: int) -> None:
     """Frames that are cut, changed, repeated and out of order, and random bytes."""
@@ -203,6 +204,7 @@ async def test_a_client_that_reads_nothing(serve: Serve, service: Service) -> No
     assert link.cause == "the other side accepted no data for too long"
 
 
+@pytest.mark.sampled(cases=1)
 async def test_refusals_that_nobody_reads(serve: Serve, service: Service) -> None:
     """The server reads no more requests while its answers to earlier ones fill the memory."""
     limit = MIB
@@ -358,6 +360,7 @@ async def test_connections_that_never_send_anything(serve: Serve, service: Servi
     await check_others(port)
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_server_pings_a_client_that_only_uploads(serve: Serve, service: Service) -> None:
     """The client's own ping would wait behind its upload."""
     options = [("grpc.keepalive_time_ms", 200), ("grpc.keepalive_timeout_ms", 60_000)]

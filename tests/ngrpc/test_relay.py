@@ -75,6 +75,7 @@ def channel_of(keys: Path, name: str, port: int):
     return grpcio.secure_channel(f"127.0.0.1:{port}", grpcio.channel_credentials(str(keys / "ca.crt"), *own))
 
 
+@pytest.mark.sampled(cases=1)
 async def test_each_call_has_the_identity_of_its_own_connection(keys: Path) -> None:
     async with (
         serving(keys) as (_, plain, secure),

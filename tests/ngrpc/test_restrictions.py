@@ -43,11 +43,13 @@ async def is_served(port: int, name: str, restrictions: Restrictions = UNRESTRIC
             return False
 
 
+@pytest.mark.sampled(cases=1)
 async def test_an_intermediate_ca_admits_its_own_certificates_and_not_those_of_its_root() -> None:
     async with serving() as port:
         assert [await is_served(port, name) for name in ("ada", "eve", "printer")] == [True, True, False]
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("client", [UNRESTRICTED, TLS_1_2], ids=["TLS 1.3", "TLS 1.2"])
 @pytest.mark.parametrize(
     ("restrictions", "reason"),

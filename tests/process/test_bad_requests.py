@@ -160,6 +160,7 @@ async def refuse(cluster: LocalCluster, method: str, request: Any) -> grpc.aio.A
     return errors[0]
 
 
+@pytest.mark.sampled(cases=11)
 @pytest.mark.parametrize("case", REQUESTS)
 async def test_a_bad_request_gets_the_error_that_clients_know(shared: LocalCluster, case: str) -> None:
     method, request, code, text = REQUESTS[case]

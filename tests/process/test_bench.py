@@ -111,6 +111,7 @@ async def test_the_command_delays_every_link(tmp_path: Path) -> None:
     assert min(one["latency_us"]["min"] for one in runs) > 45_000, "each waits for a round trip"
 
 
+@pytest.mark.slow
 @pytest.mark.ours
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
 async def test_an_interrupted_command_leaves_nothing_behind(number: int, tmp_path: Path) -> None:

@@ -137,6 +137,7 @@ async def test_without_the_flag_there_is_no_fault_injection(shared: LocalCluster
     assert status == 3 and "--enable-fault-injection" in said
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
@@ -150,6 +151,7 @@ def test_misuse_of_faults(script: Script, arguments: list[str], says: str) -> No
     assert says in script.refused(*arguments, status=2)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("command", ["partition", "heal", "faults"])
 def test_no_cluster_to_cut(script: Script, tmp_path: Path, command: str) -> None:
     assert "no cluster in" in script.refused(command)

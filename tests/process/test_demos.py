@@ -133,6 +133,7 @@ async def test_an_interrupted_demonstration_leaves_nothing(tmp_path: Path) -> No
     assert not list((tmp_path / "tmp").iterdir()) and not nodes_in(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.ours
 @pytest.mark.parametrize(
     ("report", "fault"),

@@ -114,6 +114,7 @@ async def test_status_health_hash_and_members(shared: LocalCluster) -> None:
     assert await ctl(shared, 0, "alarm", "list") == ""
 
 
+@pytest.mark.slow
 async def test_errors_reach_the_user(shared: LocalCluster) -> None:
     endpoint = f"--endpoints={shared.members[0].endpoint}"
     status, _, err = await run(ETCDCTL, endpoint, "get", "x", "--rev=1000000000")

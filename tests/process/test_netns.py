@@ -68,6 +68,7 @@ def possible(tmp_path: Path) -> Iterator[None]:
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
 
 
+@pytest.mark.slow
 def test_cables_are_pulled_and_plugged_in_again(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", TRIAL, str(tmp_path / "networks")],

@@ -58,6 +58,7 @@ def test_the_test_cluster_neither_forks_nor_changes_grpcio() -> None:
     subprocess.run([sys.executable, "-c", FORKS + FIXTURE], env=os.environ | WITHOUT_LINUX, check=True)
 
 
+@pytest.mark.slow
 def test_the_clock_the_sync_and_the_sockets(tmp_path: Path) -> None:
     deep = tmp_path / ("deep" * 30)
     deep.mkdir()

@@ -59,6 +59,7 @@ async def enable_authentication(client: Client) -> None:
     await client.auth.enable()
 
 
+@pytest.mark.slow
 async def test_auth_enable_closes_the_port_and_doctor_names_the_step(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     config = config_for(tmp_path, f"--listen-coordinator-urls=http://{address}")

@@ -16,6 +16,7 @@ from quorumlog_server.build_tools import install_advice
 from quorumlog_server.compiled import general_remedy, local_remedy, missing_modules
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "reason"), [("None", "it was not compiled"), ("SimpleNamespace(VERSION=0)", "it is stale")]
 )

@@ -91,6 +91,7 @@ async def test_only_clients_of_grpc_get_http2() -> None:
         writer.transport.abort()
 
 
+@pytest.mark.slow
 async def test_if_the_store_requires_a_certificate_so_does_the_coordinator() -> None:
     secure, plain, store = (f"127.0.0.1:{free_port()}" for _ in range(3))
     flags = [f"--listen-client-urls=https://{store}", f"--advertise-client-urls=https://{store}"]
@@ -110,6 +111,7 @@ async def test_if_the_store_requires_a_certificate_so_does_the_coordinator() -> 
                 assert (await dtm_services.DtmStub(channel).NewGid(dtm.Empty()).code()).name == code
 
 
+@pytest.mark.slow
 async def test_the_library_connects_or_says_why_not(caplog, monkeypatch) -> None:
     large = Saga().step("", payload="x" * 900_000)
     async with member("--trusted-ca-file", "ca.crt") as (url, plain):

@@ -103,6 +103,7 @@ def held_mib(disk: Disk, reserve: DiskReserve, merge_mib: int, free_bytes: int =
     return held_after(disk, reserve, free_bytes) // MIB
 
 
+@pytest.mark.slow
 def test_it_grows_with_the_need_at_once_and_shrinks_when_writes_stop(disk: Disk) -> None:
     reserve = DiskReserve(str(disk.path), DEFAULT)
     held = [held_mib(disk, reserve, merge_mib) for merge_mib in (0, 30, 500, 20, 21, 21)]

@@ -41,6 +41,7 @@ class Disk:
         monkeypatch.setattr(out_of_space, "SPACE_POLL_INTERVAL_S", 0.01)
 
 
+@pytest.mark.slow
 async def test_it_serves_reads_and_resumes_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     elsewhere = tmp_path / "elsewhere"
     disk = Disk(elsewhere, monkeypatch)

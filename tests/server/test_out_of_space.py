@@ -125,6 +125,7 @@ async def trio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield trio
 
 
+@pytest.mark.slow
 async def test_a_full_member_says_why_and_returns_with_room(trio: Trio) -> None:
     async with trio.client("n3", "n1") as client:
         await client.put("k", "before")

@@ -36,6 +36,7 @@ def contents(path: Path) -> dict[Path, bytes]:
     return {each.relative_to(path): each.read_bytes() for each in path.rglob("*") if each.is_file()}
 
 
+@pytest.mark.slow
 async def test_the_next_start_finishes_a_move_and_founds_nothing(tmp_path: Path) -> None:
     original = await used(tmp_path / "original")
     (original / MARKER_NAME).unlink()

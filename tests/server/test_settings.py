@@ -90,6 +90,7 @@ def test_labels_are_told_in_the_order_of_their_names() -> None:
         assert fault.startswith(f"--labels {wrong!r}: "), fault
 
 
+@pytest.mark.slow
 def test_leader_only_acks_need_a_flag_that_explains_them() -> None:
     assert not settings().allows_leader_ack
     config = settings("--unsafe-allow-leader-ack", "--max-unreplicated-entries", "7")
@@ -502,6 +503,7 @@ def test_a_member_may_have_several_urls() -> None:
     assert config.members[config.node_id].peer_urls == (N1, N2)
 
 
+@pytest.mark.slow
 def test_every_setting_is_in_the_help() -> None:
     done = run_serve("--help")
     assert done.returncode == 0 and not done.stderr
@@ -517,6 +519,7 @@ def run_serve(*args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 def test_bad_settings_end_with_status_2_and_a_line_each(tmp_path: Path) -> None:
     done = run_serve("--data-dir", str(tmp_path / "d"), "--log-level", "loud", "--max-txn-ops", "0")
     lines = done.stderr.splitlines()
@@ -525,6 +528,7 @@ def test_bad_settings_end_with_status_2_and_a_line_each(tmp_path: Path) -> None:
     assert not (tmp_path / "d").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["client", "peer"])
 def test_a_taken_port_ends_with_status_1_and_its_address(tmp_path: Path, kind: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:

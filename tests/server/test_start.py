@@ -36,6 +36,7 @@ from tests.support.members import config_for, running, served
 from tests.support.ports import free_port
 
 
+@pytest.mark.slow
 async def test_a_member_with_a_rebuilt_state_answers_only_after_the_replay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

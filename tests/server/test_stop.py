@@ -45,6 +45,7 @@ ctypes.PyDLL(None).sleep(600)
 """
 
 
+@pytest.mark.slow
 def test_a_process_ends_even_if_python_is_blocked() -> None:
     """If its disk hangs, closing LevelDB waits for its thread and blocks all other threads of Python."""
     done = subprocess.run([sys.executable, "-c", HANG], capture_output=True, text=True, timeout=60)

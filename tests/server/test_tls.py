@@ -85,6 +85,7 @@ async def test_the_common_name_of_a_certificate_is_a_user(url: str) -> None:
     assert "permission denied" in await ctl("get", "k")
 
 
+@pytest.mark.slow
 async def test_an_import_by_the_user_of_a_certificate_revives_no_renamed_key(url: str, tmp_path) -> None:
     async def quorumlog(*words: str) -> tuple[int, str, str]:
         program = str(Path(sys.executable).with_name("quorumlog"))
@@ -109,6 +110,7 @@ async def test_an_import_by_the_user_of_a_certificate_revives_no_renamed_key(url
     assert status == 1 and "--skip-missing-leases" in error
 
 
+@pytest.mark.slow
 async def test_clients_with_certificates_are_let_in(url: str, config: ServeConfig) -> None:
     etcdctl, quorumlog = ETCDCTL, str(Path(sys.executable).with_name("quorumlog"))
     for command in (etcdctl, quorumlog):

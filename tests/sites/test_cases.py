@@ -60,6 +60,7 @@ def metrics(member):
     return {" ".join([each.name, *each.labels.values()][:2]): each.value for each in samples}
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_every_display_names_a_missing_member_of_an_idle_cluster(sites, client):
     await asyncio.sleep(1)
@@ -82,6 +83,7 @@ async def test_every_display_names_a_missing_member_of_an_idle_cluster(sites, cl
     assert "quorumlog_ack_policy_met" not in metrics(sites.running["n3"]), "it knows no leader"
 
 
+@pytest.mark.slow
 @under(DEGRADE)
 async def test_the_metrics_are_those_of_the_manual_and_the_alerts(sites, client):
     await client.put("met", "")
@@ -99,6 +101,7 @@ async def test_the_metrics_are_those_of_the_manual_and_the_alerts(sites, client)
     assert alerted < documented == names
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_a_suspended_policy_is_reported_until_an_operator_decides(sites, client):
     await client.put("order", "paid")
@@ -116,6 +119,7 @@ async def test_a_suspended_policy_is_reported_until_an_operator_decides(sites, c
     assert not await doctor(client, "n3")
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_history_is_readable_on_both_sides_of_each_gap(sites, client):
     revisions = []
@@ -136,6 +140,7 @@ async def test_history_is_readable_on_both_sides_of_each_gap(sites, client):
             await client.range("key", revision=before + 1)
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_a_lease_outlasts_renewals_that_the_survivor_lacks(sites, client):
     lease = await client.lease_grant(10)
@@ -147,6 +152,7 @@ async def test_a_lease_outlasts_renewals_that_the_survivor_lacks(sites, client):
     assert await client.lease_status(lease) is not None
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_a_lock_survives_a_quick_failover(sites, client):
     async with client.lock("job") as lock:
@@ -155,6 +161,7 @@ async def test_a_lock_survives_a_quick_failover(sites, client):
         assert lock.is_held and (await client.get(lock.key)).create_revision == lock.token
 
 
+@pytest.mark.slow
 @under(DEGRADE)
 async def test_a_lock_is_lost_if_the_survivor_has_only_its_lease(sites, client):
     async def cut_first(txn, put_key=client.txn):
@@ -169,6 +176,7 @@ async def test_a_lock_is_lost_if_the_survivor_has_only_its_lease(sites, client):
             await asyncio.sleep(10)
 
 
+@pytest.mark.slow
 @under(POLICIES["hide-fail"])
 async def test_a_key_is_removed_if_all_its_calls_have_failed(sites, client):
     request = lock_pb2.LockRequest(name=b"job", lease=await client.lease_grant(600))
@@ -182,6 +190,7 @@ async def test_a_key_is_removed_if_all_its_calls_have_failed(sites, client):
     assert not (await client.get_prefix("job/")).kvs
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_an_alarm_is_in_force_although_it_misses_the_policy(sites, client):
     sites.is_cut = True
@@ -190,6 +199,7 @@ async def test_an_alarm_is_in_force_although_it_misses_the_policy(sites, client)
     assert sites.leader.store.alarms
 
 
+@pytest.mark.slow
 @under(AckPolicy())
 async def test_a_write_waits_as_long_as_it_has_asked_for(sites, client):
     sites.is_cut = True
@@ -197,6 +207,7 @@ async def test_a_write_waits_as_long_as_it_has_asked_for(sites, client):
     assert (await client.put("key", "", ack=AckWish(replicas=2, timeout_s=20))).ack.met == "yes"
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_a_member_that_has_never_started_blocks_no_feature(sites, client):
     await client.put("expiring", "", lease=await client.lease_grant(3))
@@ -207,6 +218,7 @@ async def test_a_member_that_has_never_started_blocks_no_feature(sites, client):
     assert await client.get("expiring") is None and await client.lease_grant(5)
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_a_waiter_gets_no_lock_whose_release_the_second_site_lacks(sites, client):
     holder, waiter = await client.lease_grant(600), await client.lease_grant(600)
@@ -229,6 +241,7 @@ async def test_a_waiter_gets_no_lock_whose_release_the_second_site_lacks(sites, 
     await asyncio.gather(*waits)
 
 
+@pytest.mark.slow
 @under(DEGRADE)
 async def test_a_lock_is_lost_if_a_failover_brings_its_previous_holder_back(sites, client):
     holder = await client.lease_grant(600)
@@ -247,6 +260,7 @@ async def test_a_lock_is_lost_if_a_failover_brings_its_previous_holder_back(site
             await asyncio.sleep(10)
 
 
+@pytest.mark.slow
 @under(AckPolicy())
 async def test_a_waiter_obeys_a_policy_that_was_set_while_it_waited(sites, client):
     """A standby queues during a failover, and the policy is set again on the way back."""
@@ -292,6 +306,7 @@ async def test_a_member_without_a_majority_refuses_a_prefix_read_before_the_dead
             await reader.get_prefix("a", timeout_s=0.6)
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_a_retried_revocation_waits_for_the_policy_like_the_first(sites, client):
     lease_id = await client.lease_grant(600)
@@ -303,6 +318,7 @@ async def test_a_retried_revocation_waits_for_the_policy_like_the_first(sites, c
         await revoking
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy(), has_users=True)
 async def test_a_member_with_outdated_users_does_not_refuse_a_new_one(sites):
     sites.is_cut = True
@@ -315,6 +331,7 @@ async def test_a_member_with_outdated_users_does_not_refuse_a_new_one(sites):
         await client.member_list()
 
 
+@pytest.mark.slow
 @under(AckPolicy())
 async def test_serializable_pages_go_on_at_a_member_that_is_behind(sites, client):
     sites.one_way_s = 0.3

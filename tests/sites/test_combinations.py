@@ -20,6 +20,7 @@ def run_trial(policy, condition, **options):
     run_sites(POLICIES[policy], lambda sites: Trial(sites, CONDITIONS[condition]).run(FEATURES), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "condition", "has_users"),
     [pytest.param(*each, marks=() if each in QUICK else pytest.mark.slow) for each in COMBINATIONS],

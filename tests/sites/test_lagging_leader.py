@@ -42,6 +42,7 @@ async def activate(sites: Sites) -> None:
     await MaintenanceService(sites.running["n3"].context).alarm(request, LocalCall())
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("change", "refusal"), [(enable, "user name is empty"), (activate, "space")])
 @pytest.mark.parametrize(("name", "lag_s"), [("n1", 3), ("n2", 0.9)], ids=["leader", "follower"])
 @on_sites(AckPolicy())
@@ -56,6 +57,7 @@ async def test_an_acknowledged_restriction_is_enforced(sites: Sites, change, ref
         assert sites.running[name].store.get_nowait(b"after") is None
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy())
 async def test_a_stuck_follower_does_not_prevent_it(sites: Sites, caplog) -> None:
     await add_root(sites)
@@ -65,6 +67,7 @@ async def test_a_stuck_follower_does_not_prevent_it(sites: Sites, caplog) -> Non
     assert f"member {sites.running['n2'].node.node_id:x} has not confirmed" in caplog.text
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy())
 async def test_a_stuck_leader_is_reported(sites: Sites) -> None:
     await add_root(sites)
@@ -74,6 +77,7 @@ async def test_a_stuck_leader_is_reported(sites: Sites) -> None:
     assert caught.value.applied == "yes"
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy())
 async def test_the_leader_knows_acknowledged_leases_and_revisions(sites: Sites) -> None:
     async with sites.client(["n3"]) as follower, sites.client(["n1"]) as leader:
@@ -113,6 +117,7 @@ async def stream(member: Machine, request: pb.RangeRequest) -> bytes:
     return b"".join([page.SerializeToString() async for page in pages])
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("name", ["n1", "n2"], ids=["leader", "follower"])
 @on_sites(AckPolicy())
 async def test_every_request_can_use_an_acknowledged_revision(sites: Sites, name) -> None:
@@ -141,6 +146,7 @@ async def test_every_request_can_use_an_acknowledged_revision(sites: Sites, name
     assert all(b"new" in reply for reply in replies)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("leader", ["n1", "n3"], ids=["follower", "leader"])
 @on_sites(AckPolicy())
 async def test_an_unknown_revision_is_refused_promptly(sites: Sites, leader) -> None:
@@ -152,6 +158,7 @@ async def test_an_unknown_revision_is_refused_promptly(sites: Sites, leader) -> 
         assert now_s() - began_s < limit_s
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy())
 async def test_a_stuck_member_lets_the_client_try_another(sites: Sites) -> None:
     hold_back(sites.running["n2"], 20)

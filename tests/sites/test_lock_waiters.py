@@ -40,6 +40,7 @@ async def test_a_policy_counts_however_short_the_wait_was(sites):
         await taking
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("loses_lease", [False, True])
 @on_sites(FAIL)
 async def test_a_waiter_whose_key_vanishes_during_the_ack_wait_does_not_win(sites, loses_lease):

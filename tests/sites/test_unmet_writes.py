@@ -32,6 +32,7 @@ async def failure(kind, write):
     return caught.value
 
 
+@pytest.mark.slow
 @on_sites(FAIL, has_users=True)
 async def test_the_error_has_the_branch_and_the_result(sites):
     async with sites.client() as client:
@@ -62,6 +63,7 @@ async def test_a_txn_whose_branch_is_not_reported_has_an_unknown_outcome(sites):
             assert (await failure(PolicyUnmet, client.txn(Txn().then(Put("a"))))).succeeded
 
 
+@pytest.mark.slow
 @on_sites(FAIL)
 async def test_what_was_not_acquired_is_not_called_applied(sites):
     async with sites.client() as client:

@@ -116,3 +116,16 @@ def test_the_basic_tests_exist():
 def test_a_file_that_is_not_listed_belongs_to_the_rest():
     assert part_of("tests/raft/core/paper/test_new.py") == "basic"
     assert part_of("tests/raft/test_new.py") == part_of("tests/new/test_new.py") == "rest"
+
+
+@pytest.mark.slow
+def test_the_cases_of_a_sampled_test_are_divided_between_ci_and_its_suite():
+    def collected(marks):
+        test = "tests/explorer/test_explorer.py::test_a_short_run_is_safe"
+        command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", marks, test]
+        lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+        return [line for line in lines if "::" in line]
+
+    quick, slow = collected("not slow"), collected("slow")
+    assert len(quick) == 15
+    assert sorted(quick + slow) == sorted(collected(""))

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support import ports
 
 ASK = (
@@ -13,6 +15,7 @@ ASK = (
 )
 
 
+@pytest.mark.slow
 def test_processes_that_run_at_once_share_no_port() -> None:
     command = [sys.executable, "-c", ASK]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}

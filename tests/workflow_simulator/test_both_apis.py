@@ -15,6 +15,7 @@ def seeds(quick, slow):
     )
 
 
+@pytest.mark.sampled(cases=1)
 @seeds(5, 30)
 def test_both_apis_have_the_same_effects_and_results(seed):
     """The trace has each entry, attempt, effect and suspension, and what the callers get."""
@@ -26,6 +27,7 @@ def test_both_apis_have_the_same_effects_and_results(seed):
     assert found.trace == expected.trace
 
 
+@pytest.mark.sampled(cases=1)
 @seeds(3, 20)
 def test_threads_that_compute_break_no_invariant(seed):
     """Among other checks, the async function must replay each prefix of the blocking one's journals."""

@@ -46,6 +46,7 @@ class PlainInterpreter(Interpreter):
         return await run.step(work)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "seed", [*range(5), *(pytest.param(n, marks=pytest.mark.slow) for n in range(5, 60))]
 )

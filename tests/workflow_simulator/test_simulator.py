@@ -61,6 +61,7 @@ def test_a_seed_gives_the_same_run_in_every_process():
     assert trace("1") == trace("2")
 
 
+@pytest.mark.slow
 def test_a_run_does_not_depend_on_earlier_ones():
     first, other, again = (simulate(seed).trace for seed in (1, 2, 1))
     assert first == again != other

@@ -171,6 +171,7 @@ def test_without_a_link_delay_the_json_has_none_of_its_fields() -> None:
     assert "link_delay_ms" not in text
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("rounds", [3, 4, 8, 20])
 def test_noise_passes_for_a_difference_once_in_a_hundred(rounds: int) -> None:
     source = random.Random(0)
@@ -240,6 +241,7 @@ def test_each_reason_to_distrust_the_figures_is_a_warning() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_slow_build_is_reported_before_the_table(tmp_path: Path, monkeypatch, capsys) -> None:
     async def measure(settings, parent, show):
         return [row(result())]

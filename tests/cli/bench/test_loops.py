@@ -92,6 +92,7 @@ def latency(tally: Tally) -> Histogram:
 # A stall
 
 
+@pytest.mark.slow
 def test_a_stall_shows_in_the_percentiles_of_the_open_loop_and_not_of_the_closed() -> None:
     """A second's stall in ten: a tenth of all clients with a schedule of their own would have met it."""
     stall = [(5.0, 6.0)]

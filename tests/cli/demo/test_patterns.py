@@ -46,6 +46,7 @@ def test_the_simulated_nodes_log_no_warnings(caplog: pytest.LogCaptureFixture) -
     assert logging.getLogger("coordinator").level == logging.NOTSET
 
 
+@pytest.mark.slow
 def test_what_can_be_chosen_is_there(capsys: pytest.CaptureFixture[str]) -> None:
     for option, kind in (("--kill", "crash"), ("--cut", "cut")):
         for node in FAULT_TARGETS:
@@ -66,6 +67,7 @@ def page(tmp_path: Path) -> Path:
     return file
 
 
+@pytest.mark.slow
 async def test_the_page_shows_what_one_chooses(page: Path, tmp_path: Path) -> None:
     if CHROMIUM is None:
         pytest.skip("chromium is not installed")

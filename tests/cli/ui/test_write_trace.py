@@ -2,10 +2,13 @@
 
 from itertools import chain, repeat
 
+import pytest
+
 from quorumlog_cli.ui import write_trace
 from quorumlog_cli.ui.states import Entry, NodeState, Replication, Report
 
 
+@pytest.mark.slow
 async def test_it_waits_for_a_leader_that_learns_of_the_commit_last(monkeypatch) -> None:
     majority_indexes = chain(repeat(6, 5), repeat(7))
 

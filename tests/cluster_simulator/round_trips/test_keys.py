@@ -8,6 +8,7 @@ from tests.cluster_simulator.round_trips.distant import DistantCluster
 from tests.cluster_simulator.scripted import simulated
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("follower_commit", "at_follower"), [("true", 1), ("false", 2)])
 @simulated(DistantCluster)
 async def test_a_put_and_a_get(cluster, follower_commit, at_follower):

@@ -53,6 +53,7 @@ async def measure(cluster, machine, lock, waiters=3):
     return free, max(hand_overs)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("has_users", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("lock", [by_client, by_service, pytest.param(by_campaign, marks=pytest.mark.slow)])
 @simulated(DistantCluster)

@@ -76,6 +76,7 @@ async def test_the_only_put_of_a_client_as_in_a_command(cluster):
             await client.put("key")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_users", [False, pytest.param(True, marks=pytest.mark.slow)])
 @simulated(DistantCluster)
 async def test_a_client_returns_after_a_restart_with_its_watch_and_its_lock(cluster, has_users):

@@ -137,6 +137,7 @@ async def test_a_revoked_token_is_refused_and_no_token_opens_nothing() -> None:
         assert [(await api.ask(who, "GET /v1/status")).status for who in ("shop read", "")] == [401, 401]
 
 
+@pytest.mark.slow
 @virtually
 async def test_the_last_error_of_a_shared_participant_is_hidden() -> None:
     saga = {"trans_type": "saga", "steps": [{"action": "http://a.example/"}]}

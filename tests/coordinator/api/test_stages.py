@@ -21,6 +21,7 @@ async def act(world: World, action: str, seen: dict) -> Answer:
     return await Api(world).ask(OPERATOR, line)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("action", ACTIONS)
 @virtually
 async def test_further_failures_are_no_change_and_a_repeated_request_succeeds(action: str) -> None:
@@ -96,6 +97,7 @@ async def test_those_behind_a_circuit_breaker_recover_with_their_participant() -
         assert (await world.finished("g0", 5)).status is Status.SUCCEED
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_rollback_that_is_stuck_is_found_as_being_rolled_back() -> None:
     async with World() as world:

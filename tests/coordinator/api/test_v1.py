@@ -246,6 +246,7 @@ async def test_status_and_resume(get, api, saga, coordinator) -> None:
 # --- export -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_an_export_has_everything_a_transaction_a_line(api, saga, coordinator) -> None:
     gids = [f"g{number}" for number in range(250)]
     sagas = (

@@ -250,6 +250,7 @@ async def test_retries_back_off_up_to_a_limit_with_jitter(monkeypatch) -> None:
     assert [later - earlier for earlier, later in pairwise(times)] == [15, 15, 30, 60, 120, 240, 450, 450]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("answer", "times"),
     [

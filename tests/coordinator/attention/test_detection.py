@@ -18,6 +18,7 @@ async def urgent(node) -> list[str]:
     return sorted(transaction.gid for transaction in found.transactions)
 
 
+@pytest.mark.slow
 @virtually
 async def test_all_that_wait_for_a_participant_that_fails_for_long_need_attention() -> None:
     async with World(3) as world:
@@ -68,6 +69,7 @@ async def test_a_participant_that_nobody_needs_any_more_is_forgotten() -> None:
         assert not [each for each in world.client.state().participants if each.failing_since_unix_ms]
 
 
+@pytest.mark.slow
 @virtually
 async def test_another_executor_knows_since_when_a_participant_fails() -> None:
     async with World(2) as world:
@@ -123,6 +125,7 @@ async def test_a_transaction_that_ends_during_a_check_is_not_listed() -> None:
         assert not unfinished and not len(attention)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("op", ["action", "then", "msg"])
 @virtually
 async def test_an_unclear_answer_needs_attention_at_once_and_decides_nothing(op: str) -> None:

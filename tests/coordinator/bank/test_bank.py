@@ -17,6 +17,7 @@ from tests.coordinator.bank.simulation import simulate
 from tests.support.seeds import SEEDS_MAX, seeds_of_this_release
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 4, *seeds_of_this_release(60)))]
 )

@@ -59,6 +59,7 @@ class Waits:
         assert await self.have_ended() == (True, True)
 
 
+@pytest.mark.sampled(cases=5)
 @with_each_jump
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("size", "jumping"), [(1, [0]), (3, [0]), (3, [1]), (3, [0, 1, 2])], ids=str)

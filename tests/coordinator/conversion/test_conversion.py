@@ -162,6 +162,7 @@ def test_every_program_is_recorded() -> None:
     assert [*LOGS] == [*SCRIPTS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["race_won_by_sleep", "branch_that_awaits_no_step", "asyncio_gather_with_sleep", "halted"],

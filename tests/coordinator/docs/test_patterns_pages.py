@@ -20,6 +20,7 @@ ENGLISH, CHINESE = (
 both = pytest.mark.parametrize("page", [ENGLISH, CHINESE], ids=["English", "Chinese"])
 
 
+@pytest.mark.sampled(cases=1)
 @both
 def test_the_example_is_a_saga_that_can_be_undone_until_it_is_decided(page: str) -> None:
     [program] = (each for each in re.findall(r"^```python\n(.*?)^```", page, re.M | re.S) if "Saga()" in each)
@@ -31,6 +32,7 @@ def test_the_example_is_a_saga_that_can_be_undone_until_it_is_decided(page: str)
     assert not late_refusals(body, Options())
 
 
+@pytest.mark.sampled(cases=1)
 @both
 def test_every_command_exists(page: str) -> None:
     commands = re.findall(r"`quorumlog ([^`]+)`", page)

@@ -22,7 +22,6 @@ from tests.support.coordinator.world import (
     xa,
     xa_branch,
 )
-from tests.support.sampling import sampled
 from tests.support.virtual_loop import run_virtually
 
 
@@ -129,7 +128,8 @@ async def run(scenario, is_first: bool, kill_at: int | None) -> tuple[list[str],
     return world.events, list(calls)
 
 
-@pytest.mark.parametrize("is_first", sampled([True, False], every=2), ids=["first", "later"])
+@pytest.mark.sampled(cases=1)
+@pytest.mark.parametrize("is_first", [True, False], ids=["first", "later"])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 def test_the_next_executor_resumes(scenario, is_first: bool) -> None:
     events, _ = run_virtually(run(scenario, is_first, None))

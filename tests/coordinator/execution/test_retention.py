@@ -138,6 +138,7 @@ async def test_a_transaction_that_cannot_be_removed_holds_up_no_other() -> None:
         assert [keys.gid_of(key) for key in finished(world)] == ["g7", "new"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_old_form", [False, True])
 @pytest.mark.parametrize("new", [saga, message, tcc, xa])
 @virtually

@@ -26,6 +26,7 @@ def make_slow(world: World, host: str, takes_s: float) -> None:
         node.deps.participants.call = call_slowly
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("outage_s", range(6, 17, 2))
 @virtually
 async def test_sagas_that_time_out_in_a_wait_queue_leak_no_slot(outage_s: int) -> None:

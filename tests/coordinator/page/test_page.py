@@ -46,6 +46,7 @@ async def test_an_empty_list_says_what_the_page_is_for(browser: Browser) -> None
         await browser.wait("document.getElementById('found').innerText.startsWith('No transaction matches.')")
 
 
+@pytest.mark.slow
 async def test_an_operator_finds_a_transaction_and_stops_it(browser: Browser) -> None:
     with FakeCoordinator(token=TOKEN) as fake:
         told = explanation(next=HOSTILE, steps=[step(HOSTILE, HOSTILE, 1, HOSTILE)])
@@ -113,6 +114,7 @@ async def test_an_operator_finds_a_transaction_and_stops_it(browser: Browser) ->
         assert [text for text in browser.console if "401" not in text] == []
 
 
+@pytest.mark.slow
 async def test_it_asks_for_no_token_if_the_node_has_none(browser: Browser) -> None:
     refusal = {
         "error": "Restart it with --coordinator-token-file",
@@ -148,6 +150,7 @@ async def test_an_operator_repairs_a_step(browser: Browser) -> None:
         assert ("POST", "/v1/transactions/order-4711/redirect?" + REDIRECT) in fake.requests
 
 
+@pytest.mark.slow
 async def test_who_must_be_repaired(browser: Browser) -> None:
     with FakeCoordinator() as fake:
         fake.add(waiting_saga(), transaction("well"))
@@ -197,6 +200,7 @@ async def test_the_participant_of_a_grpc_method(browser: Browser) -> None:
         assert await browser.run("window.bases") == servers * 2
 
 
+@pytest.mark.slow
 async def test_an_operator_pauses_and_removes_a_schedule(browser: Browser) -> None:
     with FakeCoordinator() as fake:
         fake.schedules = {HOSTILE: schedule(HOSTILE), "nightly": schedule("nightly")}
@@ -239,6 +243,7 @@ async def test_trouble_is_not_shown_as_health(browser: Browser) -> None:
         assert browser.console == []
 
 
+@pytest.mark.slow
 async def test_the_values_of_a_workflow_stay_text(browser: Browser) -> None:
     failure = {"number": 3, "error": HOSTILE, "message": HOSTILE, "traceback": HOSTILE}
     failing = {"id": "01", "op": "action", "type": "step", "name": HOSTILE, "state": "retrying"}

@@ -87,6 +87,7 @@ async def run(world: World, kind: str) -> None:
     await world.finished("g")
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     "kind", ["saga", "retried", "long", "results", "msg", "tcc", "tcc of 20", "workflow"]
 )
@@ -164,6 +165,7 @@ async def test_repairing_an_index_keeps_the_packed_records() -> None:
         assert entry in world.disk.items and records_of(world.disk, "g") == before
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_removed_id_takes_under_100_bytes_and_no_key() -> None:
     gids = uuids(600)

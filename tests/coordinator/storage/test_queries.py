@@ -47,6 +47,7 @@ async def pages(kv: KV, query: Query, attention: Attention) -> list[str]:
         )
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(
     kinds=st.lists(
@@ -93,6 +94,7 @@ def test_all_matches_in_order(kinds, is_model_index_complete, conditions):
         assert run_virtually(all_pages(kv, query, transactions)) == [gid for _, gid in expected]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("newest_first", [True, False])
 @pytest.mark.parametrize(
     "conditions", [{"service": "shop"}, {"scope": Scope("shop")}, {"model": "saga", "status": Status.FAILED}]
@@ -131,6 +133,7 @@ def test_a_search_by_the_beginning_of_the_id(prefix, conditions, limit):
     assert conditions or prefix not in gids or found[0] == prefix
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "conditions",
     [
@@ -168,6 +171,7 @@ def test_a_search_reads_little_but_its_results():
         assert kv.read < 400, conditions
 
 
+@pytest.mark.slow
 def test_unfinished_transactions_are_known_without_the_store():
     random = Random(1)
     kv = KV()

@@ -80,6 +80,7 @@ async def test_a_long_xa_transaction_keeps_its_version() -> None:
         assert len(world.participants.count("g")) == len(numbers)
 
 
+@pytest.mark.slow
 def test_a_log_says_what_its_entries_say() -> None:
     random = Random(1)
     log, entries, transaction = CallLog(), [], saga()

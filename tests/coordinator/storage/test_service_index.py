@@ -41,6 +41,7 @@ def search(kv: KV, query: Query) -> set[int]:
         query = replace(query, cursor=page.next_cursor)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("newest_first", [True, False])
 @pytest.mark.parametrize(
     "conditions", [{"service": "shop"}, {"scope": Scope("shop")}, {"service": "shop", "limit": 2}]
@@ -51,6 +52,7 @@ def test_only_older_transactions_are_scanned(conditions, newest_first):
     assert kv.read < 300
 
 
+@pytest.mark.slow
 def test_without_the_time_or_with_unowned_transactions_all_are_scanned():
     assert search(store_with_index_since(0), Query(service="shop")) == {*SHOP}
     scope = Scope("shop", reaches_unowned=True)

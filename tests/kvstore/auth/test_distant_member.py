@@ -65,6 +65,7 @@ async def commit(sites: Sites, *requests) -> None:
         await sites.leader.node.propose(command_of(request))
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy())
 async def test_an_acknowledged_change_applies_to_every_later_write(sites: Sites) -> None:
     ada = Ada(sites)
@@ -91,6 +92,7 @@ async def test_an_acknowledged_change_applies_to_every_later_write(sites: Sites)
     assert await outcome_after(new_password("ada"), WRITES["fast path"]) == ("UNAUTHENTICATED", 0)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("leader", ["n1", "n3"], ids=["at a follower", "at the leader"])
 @on_sites(AckPolicy())
 async def test_authentication_costs_no_round_trip(sites: Sites, leader: str) -> None:
@@ -111,6 +113,7 @@ async def test_authentication_costs_no_round_trip(sites: Sites, leader: str) -> 
     assert await round_trips(("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=7))) == 1
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy())
 async def test_a_member_without_a_leader_reports_that_nothing_was_applied(sites: Sites) -> None:
     ada = Ada(sites)

@@ -62,6 +62,7 @@ def test_lists() -> None:
         check_endpoints(f"host{number}:1" for number in range(ENDPOINTS_MAX + 1))
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40))
 def test_any_text_is_an_address_or_a_value_error(text: str) -> None:
     try:

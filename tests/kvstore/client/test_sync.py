@@ -92,6 +92,7 @@ with SyncClient(sys.argv[1]) as client, client.lock(key) as lock:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prelude", "loop"),
     [
@@ -131,6 +132,7 @@ print(*set(sys.modules) - known)
 """
 
 
+@pytest.mark.slow
 def test_its_thread_imports_nothing_that_a_fork_could_interrupt(etcd: str, key: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", IMPORTS, etcd, key],
@@ -159,6 +161,7 @@ begun.wait()
 """
 
 
+@pytest.mark.slow
 def test_a_program_ends_quietly_while_it_watches(etcd: str, key: str) -> None:
     done = subprocess.run(
         [sys.executable, "-X", "dev", "-c", WATCHING, etcd, key],

@@ -68,6 +68,7 @@ NAMES = st.sampled_from([b"a", b"a\0", b"ab", b"b", b"c", b"\xff"])
 VALUES = st.binary(max_size=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_narrowed", [pytest.param(True, marks=pytest.mark.slow), False])
 def test_any_write_and_its_undo_leave_the_same_keys_and_values(
     history_endpoint: str, key: str, is_narrowed: bool, monkeypatch: pytest.MonkeyPatch
@@ -137,6 +138,7 @@ async def test_nor_is_one_that_changes_after_the_check(client: Client, key: str,
     assert await contents(client, key) == {"001": b"raced"} | ({"000": b"v"} if skip_changed else {})
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("count", "size", "txns"), [(128, 1, 1), (129, 1, 2), (3, 500_000, 1), (4, 500_000, 2)]
 )
@@ -163,6 +165,7 @@ async def test_a_conflict_on_a_later_page_prevents_every_write(client: Client, k
     assert await contents(client, key) == {"299": b"later"}
 
 
+@pytest.mark.slow
 async def test_a_second_run_finishes_the_job(client: Client, key: str) -> None:
     async def fail() -> None:
         raise Unavailable("no leader", code="UNAVAILABLE", is_write=True)

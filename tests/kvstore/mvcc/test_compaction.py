@@ -149,6 +149,7 @@ def test_the_revision_outlives_the_compaction_of_its_delete(store: Store, tmp_pa
     crashed.close()
 
 
+@pytest.mark.slow
 async def test_many_versions_in_small_slices(store: Store) -> None:
     """Counted, not timed: each slice reads and deletes a limited amount, and the event loop runs after a few
     of them. Writes in between are neither delayed nor lost."""
@@ -225,6 +226,7 @@ def test_keys_that_nobody_writes_cost_a_compaction_nothing(store: Store) -> None
     assert store.is_swept and (done.events, len(done.removed)) == (1, 2)
 
 
+@pytest.mark.slow
 async def test_space_comes_back_while_it_runs(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sweeper, "RECLAIM_BYTES_MIN", 1024 * 1024)
     monkeypatch.setattr(sweeper, "PIECE_BYTES", 1024 * 1024)
@@ -291,6 +293,7 @@ async def test_waiting_callers_get_an_error_when_the_store_closes(store: Store) 
         await store.wait_swept(3)
 
 
+@pytest.mark.slow
 def test_pieces_cover_a_range_without_holes() -> None:
     held = sorted(
         [b"%04d" % (i * i % 9999) for i in range(1000)] + [b"long" * 40 + b"%d" % i for i in range(50)]

@@ -170,6 +170,7 @@ def test_ranges_answer_the_same(history, request):
         assert RangeResponse.FromString(found) == expected
 
 
+@pytest.mark.slow
 def test_limited_ranges_see_every_combination_of_unwritten_changes():
     """Each of four keys is in LevelDB or not, and then is put, deleted or left alone."""
     puts = [PutRequest(key=key) for key in (b"a", b"b", b"c", b"d")]

@@ -357,6 +357,7 @@ async def test_the_count_is_of_keys_that_lived_at_the_delete(store: Store, slice
     assert [await store.deleted(each) for each in late] == [700, 2320, 589]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("paused_everywhere")
 async def test_a_failed_count_still_says_that_the_delete_was_applied(store: Store, tmp_path: Path) -> None:
     """The count fails if a snapshot replaces the state before the count is requested or finished."""
@@ -569,6 +570,7 @@ async def test_tombstones_are_flushed_before_they_fill_the_memory(
 # -- who waits for what
 
 
+@pytest.mark.slow
 async def test_later_commands_do_not_wait_for_the_tombstones(tmp_path: Path) -> None:
     """Three members with real logs. The test looks at what is written when the answers come, not at the
     clock."""
@@ -648,6 +650,7 @@ def test_a_client_that_gives_up_is_told_that_it_was_applied(
 # -- on states that were left in the middle of something else ------------------------------------------
 
 
+@pytest.mark.slow
 async def test_tombstones_that_an_older_release_wrote_ahead_appear_once(store: Store, tmp_path: Path) -> None:
     """That release wrote the tombstones before the switch, and was killed before it. The log brings the
     delete again, to a release that writes them afterwards. Those that exist already must not appear twice."""

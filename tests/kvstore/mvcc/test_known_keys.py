@@ -23,6 +23,7 @@ def records(prefix, count):
     return [LATEST + b"%s/%06d" % (prefix, number) for number in range(count)]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("seed", "shared_bytes", "key_bytes_max"),
     [(1, 0, 4), (2, 0, 40), (3, 0, 20_000), (4, 45, 3), (5, 100, 3)],

@@ -192,6 +192,7 @@ def test_many_keys_are_deleted_in_slices_and_seen_at_once(store: Store) -> None:
     assert len(living(store)) == count == stored_keys(store) and not leased_records(store)
 
 
+@pytest.mark.slow
 async def test_no_member_shows_how_far_it_has_deleted_the_keys_of_a_lease(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

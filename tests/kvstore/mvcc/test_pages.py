@@ -43,6 +43,7 @@ def random_write(random: Random):
     return random.choices([put, delete, several, txn], [30, 8, 1, 1])[0]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("condition", ["usual", "no index", "large deletes", "little memory"])
 def test_pages_equal_the_model(store, monkeypatch, condition: str, seed: int) -> None:
@@ -132,6 +133,7 @@ def test_a_list_reads_each_key_once_and_each_event_once_per_member(store, reads,
     assert len(reads) < 1.25 * KEYS + 3 * events
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("writes", "has_index"),
     [

@@ -87,6 +87,7 @@ def test_a_copy_contains_nothing_of_an_unfinished_delete(store: Store) -> None:
     view.close()
 
 
+@pytest.mark.slow
 async def test_deleted_records_are_removed_in_the_background(store: Store) -> None:
     filled(store)
     fill(store, DELETE_ALL, *(PutRequest(key=b"k%06d" % i) for i in range(0, KEYS, 100)))

@@ -23,6 +23,7 @@ from tests.kvstore.model import Model
 from tests.support.kvstore.helpers import ask, everything, fill, needs_key_index
 
 
+@pytest.mark.slow
 async def test_against_the_model_with_many_keys_and_hot_ones(store: Store) -> None:
     random_ = random.Random(1)
     model = Model()

@@ -248,6 +248,7 @@ def compare_hashes(pair: Pair, revision: int, bounds: Container[int]) -> None:
         assert ours.compact_revision == theirs.compact_revision, revision
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("physical", [False, True])
 def test_compaction(pair: Pair, physical: bool) -> None:
     """Below, at and above the bound, with each kind of read, and before the first compaction."""
@@ -271,6 +272,7 @@ def test_compaction(pair: Pair, physical: bool) -> None:
     pair.same("KV/Range", RangeRequest(key=b"h", range_end=b"i", revision=now - 1))
 
 
+@pytest.mark.slow
 @pytest.mark.hypothesis  # its length depends on the profile
 def test_random_requests_with_compactions_between(pair: Pair) -> None:
     random_ = random.Random(6)
@@ -303,6 +305,7 @@ def test_differs_an_unknown_comparison_is_refused(pair: Pair) -> None:
     assert theirs.succeeded
 
 
+@pytest.mark.slow
 def test_differs_nesting_ends_at_a_hundred_messages(pair: Pair) -> None:
     """Here protobuf's own limit applies: 49 nested txns. etcd's budget of operations allows 128. The test
     does not ask etcd, whose answer would be too deep for this client as well."""

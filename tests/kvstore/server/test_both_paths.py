@@ -187,6 +187,7 @@ async def outcome(path, case, kind, metadata):
         return (*answer, member.store.get_nowait(KEY)), bool(member.fast_calls)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("name", CASES)
 def test_both_paths_refuse_the_same_requests(tmp_path, name):
     case = CASES[name]
@@ -231,6 +232,7 @@ def test_writes_that_arrive_together_share_entries(tmp_path, metadata, user):
     assert entries_of_burst(tmp_path, metadata, user) == {"PUTS": 1, "TXNS": 1, "WRITES": 3}
 
 
+@pytest.mark.sampled(cases=2)
 @CLIENTS
 def test_plain_writes_share_entries_without_the_extension(tmp_path, monkeypatch, metadata, user):
     monkeypatch.setattr(accelerated, "routines", None)

@@ -171,6 +171,7 @@ def test_observing(pair: Pair, name: bytes) -> None:
         stream.cancel()
 
 
+@pytest.mark.slow
 def test_who_waits_is_sent_away_when_the_server_stops(tmp_path: Path) -> None:
     server = LocalServer(str(tmp_path))
     client = Client(server.port)

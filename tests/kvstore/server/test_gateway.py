@@ -76,6 +76,7 @@ CONVERSATION = [
 ]
 
 
+@pytest.mark.slow
 def test_answers_are_those_of_etcd(ports) -> None:
     for status, path, body in CONVERSATION:
         assert same(ports, path, body)[0] == status, path
@@ -278,6 +279,7 @@ def test_a_large_reply_is_converted_in_small_pieces() -> None:
     assert json.loads(b"".join(pieces)) == MessageToDict(reply, preserving_proto_field_name=True)
 
 
+@pytest.mark.slow
 def test_each_response_of_a_stream_is_one_chunk(server: LocalServer) -> None:
     """etcd3gw parses chunks, not lines."""
     with requested(server.port, "watch", {"create_request": {"key": A}}) as watch:

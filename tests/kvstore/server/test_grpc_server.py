@@ -383,6 +383,7 @@ def etcdctl(server: LocalServer, *arguments: str, stdin: str = "") -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_etcdctl_unmodified(server: LocalServer, tmp_path: Path) -> None:
     assert etcdctl(server, "put", "a", "1") == "OK\n"
     assert etcdctl(server, "put", "b", "2", "--prev-kv") == "OK\n"

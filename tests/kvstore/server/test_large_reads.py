@@ -87,6 +87,7 @@ class LittleMemory(GrpcServerSettings):
         return [*super().options(), ("ngrpc.max_connection_bytes", 3 * MIB)]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("method", "read", "values"),
     [

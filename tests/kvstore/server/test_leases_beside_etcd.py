@@ -160,6 +160,7 @@ def test_keys_with_leases(pair: Pair, name: str) -> None:
     pair.same("KV/Range", everything)
 
 
+@pytest.mark.slow
 def test_differs_a_read_without_values_has_the_leases(pair: Pair) -> None:
     """etcd 3.7 leaves them out. Programs for its earlier releases may need them."""
     pair.same(GRANT, LeaseGrantRequest(TTL=60, ID=1))

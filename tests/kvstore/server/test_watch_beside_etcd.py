@@ -312,6 +312,7 @@ SCENARIOS: list[Callable[[System, WatchClient], Any]] = [
 ]
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 def test_same(systems: tuple[System, System], scenario: Callable[[System, WatchClient], Any]) -> None:
     results = []

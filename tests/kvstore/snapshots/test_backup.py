@@ -77,6 +77,7 @@ async def everything(store: Store) -> list[Any]:
     return found
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("slices", [0, 1, 100], ids=["unswept", "half swept", "swept"])
 async def test_the_whole_state_comes_back(store: Store, tmp_path: Path, slices: int) -> None:
     fill(store)
@@ -117,6 +118,7 @@ async def test_a_backup_is_one_state_while_writes_go_on(store: Store, tmp_path: 
     copy.close()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("in_txn", [True, False])
 async def test_large_deletes_are_in_it_whole_or_not_at_all(
     store: Store, tmp_path: Path, in_txn: bool
@@ -360,6 +362,7 @@ def test_slow_readers_are_held_back_and_limited(server: LocalServer, caller: Cal
             assert time.monotonic() < deadline
 
 
+@pytest.mark.slow
 async def test_a_reader_that_takes_nothing_is_given_up(store: Store) -> None:
     do(store, *(PutRequest(key=b"%06d" % number, value=b"v" * 20_000) for number in range(1000)))
     context = ApiContext(store, LocalReplica(store))

@@ -174,6 +174,7 @@ def test_a_manifest_that_is_ahead_of_the_pinned_tables(sender, other, key_bytes,
     assert ahead and records(other) == expected
 
 
+@pytest.mark.slow
 async def test_checkpoints_beside_flushes_and_merges(sender, other):
     for seed in range(10):
         overwrite(sender, seed)

@@ -42,6 +42,7 @@ async def until_removed(store: Store) -> None:
     assert slots(store) == [os.path.basename(store._database.slot)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("paused_everywhere")
 async def test_a_read_under_way_ends_on_the_state_that_it_began_on(store: Store, other: Store) -> None:
     fill(store, *(PutRequest(key=b"old%05d" % i) for i in range(20_000)))

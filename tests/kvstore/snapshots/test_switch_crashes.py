@@ -81,6 +81,7 @@ def two_states(tmp_path: Path) -> tuple[Store, Store]:
     return old, sender
 
 
+@pytest.mark.slow
 def test_at_each_step_of_a_switch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next start finds the old state or the new one, never a mixture (known bugs 13 and 20)."""
     store, sender = two_states(tmp_path)
@@ -127,6 +128,7 @@ def test_at_each_step_of_the_first_start(tmp_path: Path, monkeypatch: pytest.Mon
     store.close()
 
 
+@pytest.mark.slow
 def test_at_each_step_of_a_rebuild(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next start finds the corrupt state again, or the new one. It never opens half of one."""
     path = state_with_one_put(tmp_path)

@@ -68,6 +68,7 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- the same state
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("slices", [0, 3, 1000], ids=["unswept", "half swept", "swept"])
 async def test_history_and_its_removal_go_along(
     store: Store, other: Store, monkeypatch: pytest.MonkeyPatch, slices: int
@@ -103,6 +104,7 @@ async def test_history_and_its_removal_go_along(
     assert records(other) == records(store)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("slices", [0, 2, 20])
 async def test_the_receiver_removes_deleted_records(store: Store, other: Store, slices: int) -> None:
     filled(store, 2000)
@@ -246,6 +248,7 @@ async def test_a_record_that_is_too_large_for_a_chunk_goes_in_parts(
     assert await seen(other) == await seen(store)
 
 
+@pytest.mark.slow
 def test_a_transfer_pauses_while_it_skips_many_records(store: Store) -> None:
     filled(store, 2000)
     work = begin(store, DELETE_ALL_IN_TXN)
@@ -294,6 +297,7 @@ def test_a_damaged_state_is_not_sent(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.slow
 async def test_damage_at_the_very_end_is_noticed(tmp_path: Path) -> None:
     """plyvel mistakes it for the end: a state without its last events would be sent, hashed and backed up."""
     for back in range(500, 40_000, 500):
@@ -505,6 +509,7 @@ def test_every_cut_of_a_chunk_is_refused(store: Store) -> None:
             written(store, [SnapshotChunk(GOOD[:end], b"")]).finish()
 
 
+@pytest.mark.slow
 def test_chunks_out_of_order_are_refused(store: Store, other: Store, small_chunks: None) -> None:
     write_history(store)
     chunks = taken(store)

@@ -83,6 +83,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+@pytest.mark.slow
 def test_what_leveldb_moves_to_disk_by_itself_is_a_prefix(tmp_path: Path) -> None:
     """If allowed, LevelDB flushes its memtable when it is full: 32 MiB of the 75 written here. The position
     in the table identifies exactly the commands that it contains."""
@@ -98,6 +99,7 @@ def test_what_leveldb_moves_to_disk_by_itself_is_a_prefix(tmp_path: Path) -> Non
     store.close()
 
 
+@pytest.mark.slow
 def test_leveldb_moves_nothing_to_disk_by_itself(store: Store, tmp_path: Path) -> None:
     """While the previous table is being written, or level 0 is full, the write that fills the memtable blocks
     the event loop, for up to ten seconds."""
@@ -355,6 +357,7 @@ print(sorted(os.getpriority(os.PRIO_PROCESS, int(task)) - here for task in os.li
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="niceness is of a whole process elsewhere")
 def test_merges_have_a_lower_priority_than_other_threads(tmp_path: Path) -> None:
     """Only LevelDB's thread gets a lower priority. This needs a separate process, since one thread serves all

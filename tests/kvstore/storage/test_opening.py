@@ -66,6 +66,7 @@ def test_a_lack_of_descriptors_is_not_damage(state):
     assert_whole(state)
 
 
+@pytest.mark.slow
 def test_no_wrong_bit_in_the_manifest_costs_a_table(state):
     """LevelDB itself takes a wrong length for a torn write, and deletes the tables of all later records."""
     [manifest] = state.rglob("MANIFEST-*")

@@ -268,6 +268,7 @@ async def test_steps_expire_a_lease_too(clocked: Clocked) -> None:
     assert not clocked.store.leases
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("commit_s", "command_s", "windows"),
     [

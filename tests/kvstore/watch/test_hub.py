@@ -469,6 +469,7 @@ async def test_previous_versions_count_towards_the_batch_size(
     hub.close(stream)
 
 
+@pytest.mark.slow
 async def test_a_reply_of_many_events_does_not_hold_the_event_loop(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -140,6 +140,7 @@ async def test_a_transaction_block_of_asyncpg(way: Way, coordinator: Any) -> Non
         await assert_works_as_the_tenant(way, dependency, coordinator)
 
 
+@pytest.mark.sampled(cases=1)
 @ways("postgres", layers="alone", drivers=KEPT)
 @SETTINGS
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "SERIALIZABLE"])
@@ -182,6 +183,7 @@ async def test_a_setting_outlives_work_that_fails(way: Way) -> None:
     assert way.euros() == 70
 
 
+@pytest.mark.slow
 @ways("mariadb", layers="alone engine session")
 async def test_variables_of_a_mysql_session(way: Way) -> None:
     source = way.source("SET @price = 30", "SELECT * FROM wallet")

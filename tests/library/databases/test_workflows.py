@@ -77,6 +77,7 @@ def die(source: Any, url: str, name: str, death: Death) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Postgres, Mariadb, SLOW_MYSQL])
 def test_a_process_is_killed_when_it_commits(kind: type[Server], servers: Any, url: str) -> None:
     """With each driver. All begin at once, and the table of the barrier is missing."""
@@ -118,6 +119,7 @@ def test_a_process_is_killed_when_it_commits(kind: type[Server], servers: Any, u
     assert sorted(name for (name,) in server.execute("SELECT name FROM sold")) == sorted(cases)
 
 
+@pytest.mark.slow
 def test_the_example(servers: Any, url: str) -> None:
     server = servers(Postgres)
     example = [sys.executable, ROOT / "examples/workflow/postgres.py", server.url, "buy-1"]

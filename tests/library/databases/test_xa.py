@@ -46,6 +46,7 @@ from tests.support.servers import Mariadb, Postgres, Server
 with_each_source = pytest.mark.parametrize("shop", sources(*SOURCES), indirect=True)
 
 
+@pytest.mark.sampled(cases=4)
 @with_each_source
 async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: FakeCoordinator) -> None:
     assert await shop.call("action") == 200
@@ -71,6 +72,7 @@ async def test_a_branch_with_a_listener_for_after_commit_is_refused(shop: Shop) 
     assert (shop.server.prepared(), shop.balance(), receipts) == ([], 100, [])
 
 
+@pytest.mark.sampled(cases=5)
 @with_each_source
 async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
     assert await shop.call("action") == 200
@@ -260,6 +262,7 @@ class Fate:
             raise Death
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", [Postgres, Mariadb, SLOW_MYSQL])
 async def test_a_service_dies_at_each_statement(
     kind: type[Server], servers: Any, coordinator: FakeCoordinator

@@ -95,6 +95,7 @@ def test_a_source_that_cannot_be_used(
     assert problem in capsys.readouterr().err
 
 
+@pytest.mark.slow
 async def test_a_relay_as_a_process(producer: Producer, tmp_path: Path) -> None:
     consumer = Consumer(tmp_path / "consumer.db")
     command = [sys.executable, "-m", "quorumlog", "outbox", "relay", "a_service:connect"]

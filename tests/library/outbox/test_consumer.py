@@ -156,6 +156,7 @@ async def test_two_topics_under_one_name_keep_their_own_handlers(account: Accoun
     assert outbox.find(account.connect, "m1", consumer="account")[0].url == shown
 
 
+@pytest.mark.sampled(cases=1)
 async def test_failures_are_logged_once_and_refusals_are_not(account: Account, form: dict, caplog) -> None:
     await consume(account, record(1, "refuse"), **form)
     assert not caplog.text
@@ -163,6 +164,7 @@ async def test_failures_are_logged_once_and_refusals_are_not(account: Account, f
     assert (caplog.text.count("will be retried"), caplog.text.count("has failed too often")) == (1, 1)
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("has_function", "tombstones", "is_delivered"),
     [(False, None, True), (False, False, False), (True, None, False), (True, True, True)],

@@ -25,6 +25,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fairness, "WAITING_PER_DELIVERY", 2)
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     "hanging",
     [
@@ -76,6 +77,7 @@ def test_the_queue_is_bounded_and_gives_out_what_it_has_once() -> None:
     assert sorted(given) == kept
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize(
     ("path", "keys"),
@@ -102,6 +104,7 @@ async def test_a_message_amid_a_backlog(
             endpoints.release.set()
 
 
+@pytest.mark.slow
 async def test_several_hosts_that_hang(producer: Producer, endpoints: Endpoints) -> None:
     async with AsyncExitStack() as stack:
         hosts = [await stack.enter_async_context(Endpoints().serve()) for _ in range(5)]
@@ -144,6 +147,7 @@ async def test_a_busy_key_does_not_hide_another_message(producer: Producer, endp
     assert [request.path for request in endpoints.requests].index("/mail") < 100
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_pages")
 async def test_a_backlog_larger_than_the_queue_needs_no_poll_interval(
     producer: Producer, endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch

@@ -35,6 +35,7 @@ __all__ = ["account", "shares", "sizes"]
 in_both_modes = pytest.mark.usefixtures("shares")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("keys", [1, 7, 80])
 async def test_messages_keep_the_order_of_their_keys(account, shares, sizes, keys):
     await consume(account, *orders(80, keys, m40="refuse", m50="fail"), function=account.pay, concurrency=8)
@@ -104,6 +105,7 @@ async def test_a_batch_ends_when_its_time_is_up(account, sizes, monkeypatch):
     assert visible == list(range(30)) and sizes
 
 
+@pytest.mark.sampled(cases=1)
 @in_both_modes
 async def test_a_commit_that_fails_counts_only_against_its_cause(account):
     def connect(opened=account.connect):
@@ -165,6 +167,7 @@ async def test_a_message_that_is_being_given_up_joins_no_batch(account, sizes):
     assert (list(account.reversals), 4 in account.paid(), max(sizes)) == ([4], False, 4)
 
 
+@pytest.mark.sampled(cases=1)
 @in_both_modes
 @pytest.mark.parametrize("number", [0, 30])
 @pytest.mark.parametrize("then", ["commit", "commit and fail", "rollback"])
@@ -280,6 +283,7 @@ async def test_headers_that_no_column_holds_make_a_message_unreadable(account):
     assert "its headers need over" in account.status().stuck[0].reason
 
 
+@pytest.mark.sampled(cases=1)
 async def test_an_asynchronous_function(account, tmp_path, shares, sizes):
     async def pay(connection, order):
         await connection.execute(text("INSERT INTO paid VALUES (:n, :n)"), {"n": order[0]})
@@ -290,6 +294,7 @@ async def test_an_asynchronous_function(account, tmp_path, shares, sizes):
     assert account.paid() == list(range(40)) and bool(sizes) == shares
 
 
+@pytest.mark.sampled(cases=1)
 @in_both_modes
 async def test_a_function_that_raises_a_cancellation_fails_only_its_own_message(account, tmp_path):
     async def pay(connection, order):

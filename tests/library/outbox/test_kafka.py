@@ -26,6 +26,7 @@ __all__ = ["broker", "mock"]
 RECORD: Any = SimpleNamespace(id="1", url="kafka://orders", message_key="k", payload="1", trace=None)
 
 
+@pytest.mark.slow
 async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker: str) -> None:
     """The consumer keeps what it reads in an outbox of its own, from which its relay delivers it to its own
     service. A record that is there twice has one effect."""
@@ -57,6 +58,7 @@ async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker
     assert consumer.effects() == [1, 2, 3]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("error", [None, "MSG_SIZE_TOO_LARGE"])
 async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
     producer: Producer, mock: MockKafka, monkeypatch: pytest.MonkeyPatch, error: str | None
@@ -74,6 +76,7 @@ async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
     assert sum(bool(call.args[1].successors) for call in deliver.call_args_list) == 2 + bool(error)
 
 
+@pytest.mark.slow
 async def test_a_key_stays_in_order_when_the_retries_run_out(producer: Producer, mock: MockKafka) -> None:
     producer.add("kafka://orders", range(100), key="k")
     mock.fail(PRODUCE, kafka.KafkaError.NOT_ENOUGH_REPLICAS, times=2)
@@ -96,6 +99,7 @@ async def test_a_timeout_fails_only_the_messages_that_have_not_arrived(mock: Moc
     assert [each.kind for each in results] == [ResultKind.SUCCEEDED, ResultKind.FAILED]
 
 
+@pytest.mark.slow
 async def test_a_broker_that_is_gone(producer: Producer, monkeypatch: pytest.MonkeyPatch) -> None:
     producer.add("kafka://orders", [1])
     async with producer.relay(timeout_s=0.1, kafka={"bootstrap.servers": f"127.0.0.1:{free_port()}"} | QUIET):

@@ -21,6 +21,7 @@ OUTAGES = {
 }
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("failure", OUTAGES)
 @virtually
 async def test_a_backlog_costs_a_few_probes_and_drains_at_once(monkeypatch, tmp_path, failure):
@@ -44,6 +45,7 @@ async def test_a_single_deferred_message_backs_off_too(monkeypatch, tmp_path):
         assert 1 <= await world.calls_within(30) <= 3
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("status", [500, 503])
 @virtually
 async def test_messages_that_fail_for_their_data_hold_up_no_other(monkeypatch, tmp_path, status):
@@ -74,6 +76,7 @@ async def test_such_messages_do_not_take_every_probe(monkeypatch, tmp_path):
             await world.until_waiting(30)
 
 
+@pytest.mark.slow
 @virtually
 async def test_an_operator_and_a_limit_of_failures_are_not_held(monkeypatch, tmp_path):
     world = Relaying(monkeypatch, tmp_path / "db", lambda _: UNREACHABLE)

@@ -59,17 +59,20 @@ async def store(account, *records, **options):
             await until(lambda: not reader.pending)
 
 
+@pytest.mark.sampled(cases=1)
 async def test_messages_run_in_their_order_whatever_their_keys(account, form):
     await consume(account, *mixed(40), **form)
     assert account.paid() == list(range(40))
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_refusal_is_reversed_before_the_next_message_runs(account, form):
     await consume(account, *orders(20, 2, m2="refuse", m3="refuse", m12="refuse"), **form)
     assert [number for number, _ in account.payloads] == list(range(20))
     assert list(account.reversals) == [2, 3, 12]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("concurrency", "processes", "at_once"), [(None, 1, 1), (None, 3, 1), (3, 1, 3)])
 async def test_how_many_calls_a_participant_gets_at_once(account, concurrency, processes, at_once):
     async def pay(request):
@@ -109,6 +112,7 @@ async def test_a_retry_waits_for_the_call_that_another_process_makes(account, mo
     assert overlaps == [0, 0]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.usefixtures("no_retries")
 async def test_a_failing_message_holds_up_only_its_key(account, form):
     await consume(account, *orders(30, 3, m4="fail"), left=9, **form)
@@ -157,6 +161,7 @@ async def test_a_participant_that_is_down_changes_no_order_and_reverses_nothing(
     assert account.paid() == list(range(9))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("fails", ["to connect", "to begin"])
 async def test_an_outage_of_a_participants_database_changes_no_order(account, fails):
     def connect():
@@ -220,6 +225,7 @@ async def test_a_key_that_is_in_several_partitions_keeps_its_order_and_theirs(ac
         assert sorted(account.paid(), key=part) == sorted(range(40), key=part)
 
 
+@pytest.mark.sampled(cases=1)
 async def test_rows_without_a_partition_keep_their_place(account, form):
     records = mixed(30)
     for start in range(0, 30, 5):

@@ -120,6 +120,7 @@ def run(variables, *words):
     return process.returncode, printed + log()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("name", ["django", "flask-factory"])
 def test_the_framework_is_prepared(producer, name):
     source, variables = PROJECTS[name]

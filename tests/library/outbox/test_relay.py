@@ -27,10 +27,12 @@ async def consumer(tmp_path: Path) -> AsyncIterator[Consumer]:
         yield consumer
 
 
+@pytest.mark.slow
 async def test_messages_of_a_key_arrive_once_and_in_order(producer: Producer, consumer: Consumer) -> None:
     await deliver_with_four_relays(producer, consumer)
 
 
+@pytest.mark.slow
 async def test_a_long_backlog_for_one_url_does_not_hold_up_the_others(
     producer: Producer, consumer: Consumer
 ) -> None:

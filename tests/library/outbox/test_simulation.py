@@ -18,7 +18,6 @@ from tests.library.outbox.simulation import kafka
 from tests.library.outbox.simulation.faults import Faults
 from tests.library.outbox.simulation.services import PROCESS, TOPICS, Services
 from tests.library.outbox.simulation.threads import in_thread, simulate_threads_and_clocks
-from tests.support.sampling import sampled
 from tests.support.servers import Postgres
 from tests.support.virtual_loop import run_virtually
 
@@ -85,10 +84,11 @@ async def run(patches, faults, services):
     assert is_done, "messages still wait"
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("shares", [False, True], ids=["alone", "sharing"])
 @pytest.mark.parametrize(
     ("database", "seed"),
-    sampled([("sqlite", seed) for seed in range(3)], every=3)
+    [("sqlite", seed) for seed in range(3)]
     + [
         pytest.param(database, seed, marks=pytest.mark.slow)
         for database in ("sqlite", "postgres")

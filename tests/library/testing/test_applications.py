@@ -90,6 +90,7 @@ def wallet(request, connect, tmp_path):
         yield app
 
 
+@pytest.mark.slow
 def test_a_decorated_participant(wallet, connect) -> None:
     def fresh() -> None:
         with closing(connect()) as db:
@@ -124,6 +125,7 @@ def opens():
     yield "dependency"
 
 
+@pytest.mark.slow
 def test_a_lifespan_dependencies_and_routes_with_def(connect) -> None:
     log, flows = [], Workflows("shop", "http://127.0.0.1:23999")
 

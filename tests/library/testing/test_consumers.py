@@ -57,6 +57,7 @@ def pay(cursor, order: Order) -> None:
         raise Refused("not enough money")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", [TOPIC, "rabbitmq://shop/orders"])
 def test_each_consumer_gets_each_message_once_and_in_order(shop, url) -> None:
     def audit(cursor, order: Order, message: outbox.ReceivedMessage) -> None:
@@ -69,6 +70,7 @@ def test_each_consumer_gets_each_message_once_and_in_order(shop, url) -> None:
     assert everywhere(start=partial(shop.send, 2, 1, url=url), check=check, **setup) > 20
 
 
+@pytest.mark.slow
 def test_a_consumer_with_its_own_database_reverses(shop, tmp_path) -> None:
     account, app = Database(tmp_path / "account.db"), flask.Flask("shop")
 

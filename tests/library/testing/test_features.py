@@ -65,6 +65,7 @@ def hang_in_a_thread() -> None:
     charge()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("step", [hang, hang_in_a_thread])
 def test_a_step_that_hangs_times_out_and_is_compensated_after_it_has_ended(step: Callable[[], None]) -> None:
     async def pays(run: Run) -> None:
@@ -348,6 +349,7 @@ def with_step(step: Callable[[], object]):
     return Workflows("shop").workflow(order)
 
 
+@pytest.mark.slow
 @both(with_step(have_packed), with_step(have_packed_plainly))
 def test_a_step_may_use_a_client(workflow) -> None:
     found = outcomes_of(workflow, workers=[warehouse])

@@ -117,6 +117,7 @@ def check_order(outcome: testing.Outcome) -> None:
     assert moved() == (0 if outcome.rolled_back else 4)
 
 
+@pytest.mark.slow
 def test_a_right_workflow_passes() -> None:
     assert testing.everywhere(order, 3, fresh=new_shop, check=check_order) > 50
 
@@ -137,6 +138,7 @@ SERVICES = {
 }
 
 
+@pytest.mark.slow
 def test_a_right_saga_passes_also_if_its_services_verify_signatures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUORUMLOG_SIGNING_SECRET", f"whsec_{'A' * 32}")
     saga = Saga()
@@ -209,6 +211,7 @@ def test_a_saga_that_passes_results_is_rejected() -> None:
         testing.everywhere(saga, fresh=new_shop, services=SERVICES, check=check_order)
 
 
+@pytest.mark.slow
 def test_a_plain_function(tmp_path: Path) -> None:
     """The shop with Flask."""
     shop = runpy.run_path(shutil.copy(ROOT / "examples/workflow/web.py", tmp_path))

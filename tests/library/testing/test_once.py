@@ -108,6 +108,7 @@ def test_start_sends_a_message_days_later_also_across_crashes(start) -> None:
         assert everywhere(order, start=start, check=lambda outcome: not outcome.rolled_back) > 5
 
 
+@pytest.mark.slow
 def test_start_outlives_a_deploy_and_a_cancel() -> None:
     new = Workflows("shop").workflow(order.function)
     across_deploy(order, new, start=customer, check=lambda outcome: not outcome.rolled_back)

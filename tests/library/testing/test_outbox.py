@@ -92,6 +92,7 @@ def test_dates_are_converted_as_in_a_real_worker() -> None:
     )
 
 
+@pytest.mark.slow
 def test_what_is_committed_arrives_once_and_in_order(database) -> None:
     def start() -> None:
         with database.transaction() as connection:
@@ -105,6 +106,7 @@ def test_what_is_committed_arrives_once_and_in_order(database) -> None:
         assert (outcome.result, left.waiting) == (["apple", "pear"], 0)
 
 
+@pytest.mark.slow
 def test_a_message_that_the_relay_delays_is_found(database) -> None:
     def start() -> None:
         with database.transaction() as connection:
@@ -116,6 +118,7 @@ def test_a_message_that_the_relay_delays_is_found(database) -> None:
     assert "the message item stays in the outbox" in str(raised.value)
 
 
+@pytest.mark.slow
 def test_a_lost_response_and_a_crash_of_the_relay_each_repeat_a_call(database) -> None:
     calls, counts = [], []
 
@@ -136,6 +139,7 @@ def test_a_lost_response_and_a_crash_of_the_relay_each_repeat_a_call(database) -
     assert counts[:6] == [1, 1, 1, 2, 2, 2]
 
 
+@pytest.mark.slow
 def test_a_step_starts_a_workflow_with_its_commit(database) -> None:
     flows, shipped, committed = Workflows("shop"), set(), set()
 

@@ -178,6 +178,7 @@ NAMES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_right_program_is_not_blamed(name) -> None:
     def check(outcome) -> None:

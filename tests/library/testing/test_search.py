@@ -167,6 +167,7 @@ def test_a_check_may_return_false_or_be_asynchronous(check, text: str) -> None:
         testing.everywhere(notes, 1, check=check)
 
 
+@pytest.mark.slow
 def test_data_may_be_made_by_a_coroutine() -> None:
     async def fresh() -> None:
         await asyncio.sleep(1)
@@ -210,6 +211,7 @@ async def notes_for_long(run: Run) -> None:
     made["other"] = made.get("other", 0) + 1
 
 
+@pytest.mark.slow
 def test_a_long_trace_begins_shortly_before_its_fault() -> None:
     with pytest.raises(AssertionError) as error:
         testing.everywhere(
@@ -272,6 +274,7 @@ async def makes_two(run: Run) -> None:
     await run.step(make, "label")
 
 
+@pytest.mark.slow
 def test_a_cancel_rolls_back_even_after_the_last_step() -> None:
     def check(outcome: testing.Outcome) -> None:
         assert "parcel" in made or "label" not in made, outcome.rolled_back
@@ -325,6 +328,7 @@ def one_step():
     return Workflows("shop").workflow(order)
 
 
+@pytest.mark.slow
 def test_a_budget_ends_the_search_and_says_so(one_step, monkeypatch, capsys) -> None:
     outcomes = []
     monkeypatch.setattr(search, "monotonic", lambda: len(outcomes))  # each run takes a second
@@ -334,6 +338,7 @@ def test_a_budget_ends_the_search_and_says_so(one_step, monkeypatch, capsys) -> 
     assert "budget" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_long_search_shows_its_progress(one_step, monkeypatch) -> None:
     outcomes, terminal = [], io.StringIO()
     for module in (search, progress):

@@ -58,6 +58,7 @@ async def sleep_for_an_hour() -> str:
     return await asyncio.sleep(3600, "slept")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("ask", [ask_a_thread, ask_a_socket])
 def test_a_timeout_does_not_expire_while_another_step_sleeps(ask) -> None:
     timeouts = []
@@ -128,6 +129,7 @@ def test_a_wait_for_a_socket_ends(monkeypatch: pytest.MonkeyPatch) -> None:
         testing.everywhere(workflow_of(), check=lambda outcome: read_forever())
 
 
+@pytest.mark.slow
 def test_the_first_run_that_waits_forever_is_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(io_loop, "IO_WAIT_S_MAX", 0.01)
     calls, hangs = [], []
@@ -143,6 +145,7 @@ def test_the_first_run_that_waits_forever_is_the_last(monkeypatch: pytest.Monkey
     assert len(hangs) == 1
 
 
+@pytest.mark.slow
 def test_a_task_that_a_step_leaves_asleep_has_no_effect_on_later_runs() -> None:
     runs, tasks, late = [], [], []
 

@@ -120,6 +120,7 @@ async def test_a_kafka_record_has_it_unless_that_makes_it_too_large(producer, br
     ]
 
 
+@pytest.mark.slow
 def test_the_library_does_not_import_open_telemetry() -> None:
     program = (
         "import sys, quorumlog; from quorumlog import outbox, testing, tracing, Workflows, Coordinator\n"

@@ -43,6 +43,7 @@ def paying(diary: Diary, kind: str, order: str):
     return payout
 
 
+@pytest.mark.sampled(cases=9)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("later", [*map("".join, permutations("abc"))])
 @pytest.mark.parametrize(("paid", "is_cancelled"), [(1, False), (2, False), (2, True)])

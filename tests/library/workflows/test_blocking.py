@@ -36,6 +36,7 @@ def double(number: int) -> int:
     return 2 * number
 
 
+@pytest.mark.slow
 def test_a_workflow_and_another_one_as_its_step(url: str) -> None:
     flows = SyncWorkflows("a", url)
 
@@ -73,6 +74,7 @@ def test_a_workflow_that_waits_for_another_one_keeps_no_slot_from_it(
         assert outer.submit("o", 1).result(timeout=5) == [2, 4]
 
 
+@pytest.mark.slow
 def test_steps_that_wait_for_other_workflows_in_a_way_of_their_own(url: str) -> None:
     flows = SyncWorkflows("w", url)
 
@@ -207,6 +209,7 @@ def test_a_transaction_must_not_wait_for_a_workflow(url: str, tmp_path: Path) ->
         outer.submit("outer").result(timeout=30)
 
 
+@pytest.mark.slow
 def test_other_workflows_compensate_steps(url: str) -> None:
     flows = SyncWorkflows("u", url)
     undone = []
@@ -353,6 +356,7 @@ if child:
 """
 
 
+@pytest.mark.slow
 def test_processes_that_a_server_forks(url: str) -> None:
     """They end by themselves, too, without `close`."""
     command = [sys.executable, "-c", FORKING, url]
@@ -384,6 +388,7 @@ order.run("signalled")
 """
 
 
+@pytest.mark.slow
 def test_a_second_signal_also_ends_the_process(url: str) -> None:
     command = [sys.executable, "-c", SIGNALLED, url]
     assert subprocess.run(command, cwd=ROOT, env=os.environ, timeout=30).returncode == 3

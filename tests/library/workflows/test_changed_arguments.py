@@ -14,7 +14,6 @@ from quorumlog import NeedsAttention, Refused, Run
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.operators import act
 from tests.library.workflows.world import World, outcome, run_for, running, virtually
-from tests.support.sampling import sampled
 
 STOCK = {"apples": 10}
 
@@ -43,6 +42,7 @@ def reserving(diary: Diary, order: str):
     return reserve
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize("is_recorded", [False, True])
 @pytest.mark.parametrize("seconds", [0.5, 1.5, 2.5])
 @pytest.mark.parametrize("order", [*map("".join, permutations("abc"))])
@@ -215,11 +215,10 @@ FORMS = {
 }
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("first", "second"),
-    sampled(
-        [*(("itself", each) for each in [*FORMS, None]), *((each, "in a path") for each in FORMS)], every=3
-    ),
+    [*(("itself", each) for each in [*FORMS, None]), *((each, "in a path") for each in FORMS)],
 )
 @virtually
 async def test_a_value_that_a_step_did_not_get_reaches_nothing(world: World, diary, first, second) -> None:
@@ -375,6 +374,7 @@ async def test_accepted_steps_still_get_their_own_results_in_another_order(world
     assert await outcome(world, reserving(diary, "cab"), []) == {"a": "a!", "b": "b!", "c": "c!"}
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_list_in_another_order_reaches_no_new_step(world: World, diary: Diary) -> None:
     def version(*names: str):

@@ -19,7 +19,6 @@ from quorumlog.workflows.introspection.shared_state import SharedObjects, is_lib
 from quorumlog.workflows.introspection.snapshots import Snapshot
 from tests.library.workflows.operators import act, rerun
 from tests.library.workflows.world import outcome, running, virtually
-from tests.support.sampling import sampled
 
 CHANGED = "has changed .* of the workflow.*return the new value"
 
@@ -79,15 +78,10 @@ STEPS = {
 }
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("how", "kind"),
-    sampled(
-        [
-            *((how, Order) for how in STEPS),
-            *(("method", kind) for kind in (Model, Plain, SimpleNamespace, Row)),
-        ],
-        every=2,
-    ),
+    [*((how, Order) for how in STEPS), *(("method", kind) for kind in (Model, Plain, SimpleNamespace, Row))],
 )
 @virtually
 async def test_the_first_run_halts(world, how, kind) -> None:
@@ -97,6 +91,7 @@ async def test_the_first_run_halts(world, how, kind) -> None:
     await halts(world, bill)
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_blocking_step_must_not_set_a_variable(world) -> None:
     def bill(run) -> None:
@@ -121,6 +116,7 @@ async def test_an_argument_stays_the_workflows_own_in_shared_state(world) -> Non
     await halts(world, travel, {})
 
 
+@pytest.mark.slow
 def test_the_test_tools_report_it() -> None:
     async def travel(run: Run) -> None:
         await run.step(book, {})
@@ -129,6 +125,7 @@ def test_the_test_tools_report_it() -> None:
         testing.everywhere(Workflows("shop").workflow(travel), check=lambda end: True)
 
 
+@pytest.mark.slow
 @virtually
 async def test_shared_state_and_caches_may_change(world) -> None:
     APP.queue.append(Order())
@@ -179,6 +176,7 @@ async def ask(prices: dict, seconds: float, changes: bool, run: Run) -> None:
     prices[-seconds] = 0
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_changed", [False, True])
 @pytest.mark.parametrize("uses_tasks", [False, True])
 @virtually
@@ -205,6 +203,7 @@ def travel_with(diary, undo=None):
     return travel
 
 
+@pytest.mark.slow
 @virtually
 async def test_each_replay_halts_until_an_operator_accepts(world, diary) -> None:
     await halts(world, travel_with(diary))
@@ -217,6 +216,7 @@ async def test_each_replay_halts_until_an_operator_accepts(world, diary) -> None
     assert diary.lines == ["book"]
 
 
+@pytest.mark.slow
 @virtually
 async def test_corrected_code_runs_the_step_again_after_a_rerun(world, diary) -> None:
     async def corrected(run: Run) -> int:
@@ -229,6 +229,7 @@ async def test_corrected_code_runs_the_step_again_after_a_rerun(world, diary) ->
         assert await flow.result("1") == 8
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_rollback_gets_the_results_of_all_steps_that_ran(world) -> None:
     undone = []
@@ -248,6 +249,7 @@ async def test_a_rollback_gets_the_results_of_all_steps_that_ran(world) -> None:
     assert raised.value.may_be_committed
 
 
+@pytest.mark.slow
 @virtually
 async def test_an_undo_that_gets_no_result_waits_for_an_operator(world, diary) -> None:
     travel = travel_with(diary, lambda trip: diary.write("undo"))
@@ -259,6 +261,7 @@ async def test_an_undo_that_gets_no_result_waits_for_an_operator(world, diary) -
     assert diary.lines == ["book", "undo"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("error", [ConnectionError, Refused])
 @virtually
 async def test_an_attempt_that_changes_and_fails_has_no_outcome(world, error) -> None:

@@ -191,6 +191,7 @@ def paying(sink, diary: Diary, unsent: dict[str, int], *, has_ids: bool = False,
     return order
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("where", ["step", "task group", "undo"])
 @virtually
 async def test_a_retry_halts_at_an_equal_message_until_it_has_an_id(

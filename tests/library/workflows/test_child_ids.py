@@ -45,6 +45,7 @@ async def halts(world: World, function, reason: str) -> None:
         await outcome(world, function)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("how", CALLS)
 @virtually
 async def test_a_start_with_another_id_halts_until_the_recorded_one_is_first(world, diary, how: str) -> None:
@@ -76,6 +77,7 @@ async def test_only_accept_lets_a_start_with_another_id_go_on(world: World, diar
         assert "accept" in str((await request(world, "GET", "1"))[1]["timeline"])
 
 
+@pytest.mark.slow
 @virtually
 async def test_what_is_recorded_after_an_accept_is_compared(world: World, diary: Diary) -> None:
     async with paying(world, diary) as child:

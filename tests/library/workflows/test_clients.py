@@ -394,6 +394,7 @@ def test_a_setting_that_is_out_of_range(setting: dict) -> None:
         Workflows("shop", **setting)
 
 
+@pytest.mark.slow
 @without_a_time_limit
 async def test_a_late_relay_finds_the_start_of_a_caller_in_its_tombstone(world: World) -> None:
     async with connected(world) as shop, serving(world, double):

@@ -173,6 +173,7 @@ class Bookings:
         return trip
 
 
+@pytest.mark.sampled(cases=4)
 @seeded
 @virtually
 async def test_an_interrupted_rollback_leaves_nothing(world: World, seed: int) -> None:
@@ -185,6 +186,7 @@ async def test_an_interrupted_rollback_leaves_nothing(world: World, seed: int) -
     assert not bookings.booked
 
 
+@pytest.mark.sampled(cases=2)
 @seeded
 @virtually
 async def test_results_follow_the_order_of_a_rerun(world: World, seed: int) -> None:

@@ -238,6 +238,7 @@ STARTS = {
 }
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize("name", STARTS)
 @pytest.mark.parametrize("event", ["begun", "begun is stored", "request or child", "start"])
 @virtually
@@ -278,6 +279,7 @@ async def test_a_rollback_ends_and_no_child_starts_late(name: str, event: str, d
         assert await world.status("p") in (None, "failed")
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_mistyped_id_in_the_undo_of_a_finished_step_still_needs_attention() -> None:
     async def body(run: Run, pack) -> None:

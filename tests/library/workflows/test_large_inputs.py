@@ -62,6 +62,7 @@ def change(random, order, journal):
             order.extra = {f"key {n}": line.tags for n in range(SIZE)}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_cached_description_equals_a_new_one(monkeypatch, seed):
     monkeypatch.setattr(inputs, "REVISITS_MAX", [20_000, SIZE][seed % 2])
@@ -98,6 +99,7 @@ async def test_an_unchanged_argument_is_recorded_and_described_once(world, monke
     assert len(descriptions) <= 4 or kind is Plain  # such objects are hidden, and not described
 
 
+@pytest.mark.slow
 @virtually
 async def test_each_undo_gets_a_large_argument_as_its_step_did(world):
     seen = []
@@ -118,6 +120,7 @@ async def test_each_undo_gets_a_large_argument_as_its_step_did(world):
     assert repr(seen) == "[[True, []], [1, []]]"
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("undo", [None, take])
 @pytest.mark.parametrize("kind", [Line, Plain])
 @virtually

@@ -57,6 +57,7 @@ async def resend_approval(world: World) -> None:
     await resend(world, "message", name="approval", data="null", message_id="m")
 
 
+@pytest.mark.sampled(cases=2)
 @with_barriers
 @pytest.mark.parametrize("added", ["step", "barrier"])
 @virtually

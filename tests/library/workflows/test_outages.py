@@ -31,6 +31,7 @@ async def seconds_for(work):
     return asyncio.get_running_loop().time() - began
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("failure", [DOWN, Reply(0, "refused", was_sent=False), Reply(500, "a bug")])
 @virtually
 async def test_a_backlog_costs_a_few_probes_and_drains_at_once(world, caplog, failure):

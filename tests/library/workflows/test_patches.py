@@ -178,6 +178,7 @@ def changed_at_the_end_of_a_branch(diary: Diary, is_new, join: str, change: str,
     return order
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize("join", JOINS)
 @pytest.mark.parametrize("change", ["added", "removed"])
 @pytest.mark.parametrize("first", [never, patched])

@@ -268,6 +268,7 @@ class Booking(pydantic.BaseModel):
     seats: list[str]
 
 
+@pytest.mark.slow
 @with_a_fault_anywhere
 async def test_a_compensation_gets_the_values_that_its_step_got_and_returned(
     world: World, diary: Diary

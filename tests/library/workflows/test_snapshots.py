@@ -18,6 +18,7 @@ class Seats:
 HALL = Seats()
 
 
+@pytest.mark.slow
 @with_a_fault_anywhere
 async def test_it_changes_shared_state_and_gets_the_batch_that_was_cleared(world, diary) -> None:
     HALL.taken.clear()
@@ -41,6 +42,7 @@ async def test_it_changes_shared_state_and_gets_the_batch_that_was_cleared(world
     assert HALL.taken == {"of another customer"}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("value", [{"id": 7}, [1, 2], Counter("aa"), {1}, deque([1]), bytearray(b"a")])
 @virtually
 async def test_it_gets_a_container_as_its_step_got_it(world, value) -> None:

@@ -110,6 +110,7 @@ async def test_waits_end_as_in_the_replay(world: World) -> None:
     assert [each["value"] for each in told["unreceived"]] == ["3"]
 
 
+@pytest.mark.slow
 @virtually
 async def test_all_failures_are_counted_across_workers_and_few_are_kept(world: World) -> None:
     attempts = []

@@ -179,6 +179,7 @@ def test_any_sequence_of_changes_ends_as_in_the_model(
         assert set(current.removed) == twin.of(Place.GONE)
 
 
+@pytest.mark.slow
 def test_the_voters_change_jointly_and_nothing_else_does() -> None:
     """Every pair of simple configurations over four ids that one change can connect."""
     everyone = (1, 2, 3, 4)

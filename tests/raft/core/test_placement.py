@@ -93,6 +93,7 @@ def test_priority_0_is_elected_if_it_alone_has_the_log_and_then_hands_over() -> 
     assert b"committed" in [entry.data for entry in group[3].applied]
 
 
+@pytest.mark.slow
 def test_priorities_wait_after_an_operator_has_moved_the_leader() -> None:
     group = group_of(2, 1, 1)
     group[1].raw.transfer_leadership(2)
@@ -141,6 +142,7 @@ def test_a_leader_stays_unless_a_majority_is_much_faster(delays_ms) -> None:
     assert wait(group, 10) == 1
 
 
+@pytest.mark.slow
 def test_a_load_that_slows_down_every_leader_does_not_make_leadership_flap() -> None:
     group = group_of(1, 1, 1)
     terms = []

@@ -49,6 +49,7 @@ def draw_command(random: Random) -> list[object]:
     return random.choice([["pay", random.choice("abcd"), random.choice("abcd"), 1], ["all"], ["x"]])
 
 
+@pytest.mark.slow
 def test_it_keeps_the_contract() -> None:
     """Also when nodes crash and get snapshots. The state is compared without a `digest`."""
 

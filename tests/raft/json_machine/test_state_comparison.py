@@ -92,6 +92,7 @@ async def test_a_canary_whose_state_cannot_be_hashed_is_rebuilt(cluster: Jobs) -
     assert await rebuilt(cluster, 2) == ["mow"]
 
 
+@pytest.mark.slow
 @VirtualJobs.scenario(disk_s=0.05)
 async def test_a_vote_is_synced_although_it_is_being_saved_all_the_time(cluster: Jobs) -> None:
     await cluster.read(1)
@@ -214,6 +215,7 @@ async def test_an_operator_can_keep_a_diverged_state(cluster: Jobs) -> None:
     assert "wash" in await cluster.read(3) and not cluster.nodes[3].stats.snapshots_installed
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("version", [None, 1])
 @pytest.mark.parametrize("size", [2, 3])
 def test_a_member_whose_digest_differs_serves_no_read(
@@ -241,6 +243,7 @@ def test_a_member_whose_digest_differs_serves_no_read(
     VirtualJobs(tmp_path, size=size, version=version).run(scenario)
 
 
+@pytest.mark.slow
 @VirtualJobs.scenario()
 async def test_a_minority_that_keeps_its_state_stops_no_reads_of_the_others(cluster: Jobs) -> None:
     cluster.nodes[3]._components.state_check._diverge = lambda *_, **__: None  # like release 0.12.0
@@ -285,6 +288,7 @@ async def test_an_idle_member_is_rebuilt_from_a_state_of_an_older_release(cluste
     assert await cluster.read(3) == ["mow"]
 
 
+@pytest.mark.slow
 @VirtualJobs.scenario(version=1)
 async def test_members_that_are_written_to_all_the_time_hash_at_the_same_index(cluster: Jobs) -> None:
     async def write() -> None:

@@ -63,6 +63,7 @@ def test_plain_data_is_hashed_as_json_in_small_pieces(state: object, monkeypatch
     assert max(sizes) < len(text) / 2
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "state", [[set(range(20_000))], {i: {i} for i in range(20_000)}], ids=["set", "dict"]
 )
@@ -81,6 +82,7 @@ def score(games: dict, command: list) -> list:
     return list(games[game])
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("game", ["initial", "made by apply"])
 @pytest.mark.parametrize("other_games", [0, 5000])
 def test_a_lookup_does_not_change_the_state(tmp_path: Path, game: str, other_games: int) -> None:

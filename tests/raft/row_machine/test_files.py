@@ -25,6 +25,7 @@ def draw_command(rng):
     return rng.choice([["open", first, first + 2], ["move", first, other, 60], ["close", first]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 20), marks=pytest.mark.slow)], ids=str)
 def test_it_passes_the_simulator(seeds):
     kind = OwnMachine if len(seeds) > 1 else raft.RowMachine
@@ -153,6 +154,7 @@ def test_a_full_disk_stops_the_member_and_loses_nothing(tmp_path):
     assert len(opened(tmp_path).state) == 2
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("apply", [ledger, forgiving])
 def test_damage_is_never_the_outcome_of_a_command(tmp_path, apply):
     with closing(opened(tmp_path / "intact")) as machine:

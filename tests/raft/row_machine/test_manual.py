@@ -71,6 +71,7 @@ def test_a_small_state_moves_into_rows(tmp_path):
     old.run(scenario)
 
 
+@pytest.mark.slow
 def test_only_a_row_machine_needs_sqlite():
     code = "import sys, raft; assert 'sqlite3' not in sys.modules; raft.RowMachine; sys.modules['sqlite3']"
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)

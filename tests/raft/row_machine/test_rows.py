@@ -67,6 +67,7 @@ def random_program(rows, command):
     return seen
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(5))
 def test_rows_give_what_a_copied_dict_gives(tmp_path, seed):
     rng, plain, machine = random.Random(seed), SortedDict(), opened(tmp_path, random_program)

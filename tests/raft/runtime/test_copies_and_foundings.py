@@ -130,6 +130,7 @@ async def test_the_copy_of_a_member_without_peers_is_a_cluster_of_its_own(site: 
     await site.start_elsewhere("copy")
 
 
+@pytest.mark.slow
 async def test_two_foundings_leave_each_other_alone(site: Site) -> None:
     members = addresses(3)
     for node in await site.found("real", members):

@@ -106,6 +106,7 @@ async def test_a_machine_that_overrides_close_leaves_no_file_open(tmp_path, monk
     assert not [file for file in psutil.Process().open_files() if file.path.startswith(str(tmp_path))]
 
 
+@pytest.mark.slow
 def test_the_first_command_of_a_process_is_decoded_at_the_limit():
     program = r"""
 import resource

@@ -24,6 +24,7 @@ REFERENCE_PAGES = "docs/reference/raft-library.md", "docs/reference/divergence.m
 REFERENCE = "".join((ROOT / page).read_text() for page in REFERENCE_PAGES)
 
 
+@pytest.mark.slow
 def test_the_ledger_is_a_program() -> None:
     done = subprocess.run(
         [sys.executable, str(EXAMPLES / "durable_ledger.py"), *map(str, free_ports(3))],
@@ -73,6 +74,7 @@ class Terminal:
         await self.process.wait()
 
 
+@pytest.mark.slow
 async def test_the_job_queue_survives(tmp_path: Path) -> None:
     """Three processes. One is killed, and restarted with its directory alone."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
@@ -118,6 +120,7 @@ def test_check_explains_its_failures() -> None:
     assert own - named == {"acknowledged_write_is_committed"}
 
 
+@pytest.mark.slow
 def test_the_simulation_of_the_page_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With one seed, which need not reach the situations that the page asserts. tests/docs runs all of it."""
     snippets = [text for text in re.findall(r"```python\n(.*?)```", PAGE, re.S) if "check(" in text]

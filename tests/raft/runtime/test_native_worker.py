@@ -60,6 +60,7 @@ def random_appends(dice):
         index += len(entries)
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("seed", range(5))
 async def test_both_paths_leave_the_same_files(worker, tmp_path, seed):
     dice, native_writes = Random(seed), 0
@@ -171,6 +172,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_a_node_runs_where_threads_are_greenlets(tmp_path):
     if not find_spec("gevent"):
         pytest.skip("it needs gevent")

@@ -101,6 +101,7 @@ async def test_reads_that_wait_together_share_a_round(tmp_path: Path) -> None:
         assert node.stats.reads == 300 and node.stats.read_batches == 1
 
 
+@pytest.mark.slow
 async def test_a_read_sees_every_write_that_was_acknowledged_before_it(tmp_path: Path) -> None:
     async with Cluster(tmp_path, memory=False) as cluster:
         await cluster.leader()
@@ -119,6 +120,7 @@ async def test_a_group_of_one_serves_by_itself(tmp_path: Path) -> None:
         await cluster.nodes[1].read_barrier(timeout_s=10)
 
 
+@pytest.mark.slow
 async def test_committed_entries_are_replayed_without_any_other_member(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leader()
@@ -243,6 +245,7 @@ async def test_a_proposal_to_a_leader_whose_stream_is_down_waits_for_the_stream(
         await cluster.applied_everywhere()
 
 
+@pytest.mark.slow
 async def test_leaders_change_under_load_and_each_command_is_applied_once(tmp_path: Path) -> None:
     """Messages are lost and delayed and leaders cut off, while everyone proposes. A command that was answered
     is in every log once, one whose outcome was unknown at most once, and one that was reported as lost,

@@ -19,6 +19,7 @@ def machine() -> raft.JsonMachine:
     return raft.JsonMachine(list.append, [])
 
 
+@pytest.mark.slow
 async def test_members_with_tls_may_have_https_urls(tmp_path: Path) -> None:
     [commands] = re.findall(
         r"(?s)```sh\n(openssl .*?)```", (ROOT / "docs/raft/embedding.md").read_text("utf-8")

@@ -202,6 +202,7 @@ async def test_without_a_majority_nothing_is_acknowledged_and_nothing_degrades(
 # A5 -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_write_that_waits_during_a_change_of_leader_ends_as_unknown(cluster: GrowingCluster) -> None:
     leader, near, far = await with_policy(cluster, policy(wait_timeout_ms=20_000))
     silence(cluster, far)

@@ -111,6 +111,7 @@ def test_priorities_apply_beside_a_member_that_answers_no_probe(member):
     assert sites.wait(HOLD + 2) == (2, 2)
 
 
+@pytest.mark.slow
 def test_a_cut_that_follows_the_leader_moves_it_less_and_less_often():
     sites, leader = Sites(1, 1, 0), 1
     for _ in range(120):

@@ -143,6 +143,7 @@ def test_every_step_is_there_after_a_restart_and_a_power_cut(history):
         assert image(open_log(again)).entries == (*expected.entries, *more.entries)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("at", [21, *SLOW])
 @pytest.mark.parametrize("is_zeroed", [None, False, True], ids=["flipped", "cut", "zeroed"])
 def test_every_byte(history, at, is_zeroed):

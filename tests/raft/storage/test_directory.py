@@ -263,6 +263,7 @@ sys.stdin.readline()
 """
 
 
+@pytest.mark.slow
 def test_two_processes_on_one_directory(tmp_path: Path):
     """The second process is refused, and the error names the first. The lock ends with the first process."""
     path = tmp_path / "data"
@@ -334,6 +335,7 @@ def test_a_note_that_is_wrong_behind_a_right_checksum(disk, membership, field):
         opened.installing()
 
 
+@pytest.mark.slow
 def test_the_largest_configuration_can_be_noted(disk):
     opened = first_start(disk)
     members = range(1, MEMBERS_MAX + 1)

@@ -54,6 +54,7 @@ def apply(entries, appends):
     return entries
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("operation", ["any", "write", "sync"])
 def test_each_call_fails_in_turn(operation):
     ends = []

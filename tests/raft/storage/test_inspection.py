@@ -164,6 +164,7 @@ def _flipped(built: MemoryDisk, name: str, offset: int) -> Verdict:
     return found.verdict
 
 
+@pytest.mark.slow
 def test_each_truncation_is_judged_as_by_a_start(built: MemoryDisk) -> None:
     for name, content in contents(built).items():
         for size in range(0, len(content.rstrip(b"\0")) + 1, 7):
@@ -233,6 +234,7 @@ def test_what_compactions_and_snapshots_left(disk: MemoryDisk) -> None:
     assert [(begin.kind, begin.first_index) for begin in found.beginnings][-1] == ("snapshot", 91)
 
 
+@pytest.mark.slow
 def test_random_damage_never_crashes(built: MemoryDisk) -> None:
     rng = random.Random(5)
     for _ in range(150):

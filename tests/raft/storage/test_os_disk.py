@@ -99,6 +99,7 @@ def test_a_log_on_a_real_disk(tmp_path: Path):
     assert mode(tmp_path / "log") == 0o700
 
 
+@pytest.mark.slow
 def test_reading_while_the_writer_writes(tmp_path: Path):
     """Two threads as the runtime has them: batch n+1 is written while n is published and old entries are read
     back from the disk, over rotations and overwrites."""
@@ -130,6 +131,7 @@ def test_reading_while_the_writer_writes(tmp_path: Path):
     log.close()
 
 
+@pytest.mark.slow
 def test_compaction_while_others_read_and_write(tmp_path: Path):
     """The writer drops segments and makes new ones; the reader goes on in files without a name until it is
     told, and none of them stays open."""

@@ -143,6 +143,7 @@ def test_cut_at_every_byte(small_log, segment, is_zeroed):
         assert after == Image((*before.entries, *more.entries), HardState(4, 0, 0))
 
 
+@pytest.mark.slow
 def test_any_sectors_of_the_last_batch_lost(disk, small_log):
     """A power cut persists any pages of a write, the second without the first too. That is never
     corruption: without this rule one power cut stops a whole cluster."""

@@ -86,6 +86,7 @@ def checked(machine: type[raft.StateMachine], seed: int) -> Result:
     return Result(seed, counts=counts)
 
 
+@pytest.mark.slow
 def test_the_counter_in_memory() -> None:
     def run(seed: int) -> Result:
         counts = check(
@@ -299,6 +300,7 @@ class StopsAtCommands(ledger.Ledger):
         return super().apply(commands, last)
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("machine", "name"),
     [
@@ -388,6 +390,7 @@ def test_data_and_index_must_be_committed_together() -> None:
         briefly(partial(InSqlite, is_atomic=False), lambda _: b"1")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("error", "report"),
     [
@@ -539,6 +542,7 @@ class KeepsLeftovers(ledger.Ledger):
         super().restore(sink, index)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("machine", "rule"),
     [(RestoresInMemory, "flushed_state_survives"), (KeepsLeftovers, "no_exception.FileExistsError")],

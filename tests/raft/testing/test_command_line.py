@@ -29,6 +29,7 @@ def test_a_trace_of_nodes_that_start_one_after_the_other(capsys: pytest.CaptureF
     assert "AttributeError" not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_clean_seeds_end_with_status_0(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "0:3", "--steps", "100", "--jobs", "1"]) == 0
     out = capsys.readouterr().out
@@ -51,6 +52,7 @@ def test_failures_end_with_status_1_and_a_line_that_reproduces_each(
     assert lines[0] in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "0:2", "--steps", "100", "--jobs", "1", "--json"]) == 0
     summary = json.loads(capsys.readouterr().out)
@@ -95,6 +97,7 @@ def test_the_command_of_a_smaller_run_repeats_it(capsys: pytest.CaptureFixture[s
     assert detail in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_each_run_can_be_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "0:2", "--steps", "100", "--jobs", "1", "--each"]) == 0
     runs = [json.loads(line) for line in capsys.readouterr().out.splitlines()]

@@ -3,6 +3,8 @@
 from dataclasses import replace
 from random import Random
 
+import pytest
+
 from raft.testing.faults.environment import NO_FAULTS, EnvironmentFaults, draw_speed
 from raft.testing.faults.parts import PARTS, parts_of, without_parts
 from raft.testing.faults.profile import draw_profile
@@ -55,6 +57,7 @@ def test_a_write_waits_for_an_earlier_one_that_hangs() -> None:
         assert node.disk_delays(TICK)[0] >= node._disk_returns_at
 
 
+@pytest.mark.slow
 def test_faults_of_the_profile_reach_the_nodes() -> None:
     environment = EnvironmentFaults(stall_ticks=5.0, slow_node_ticks=5.0, shape_ticks=10.0, speeds=2.0)
 

@@ -23,6 +23,7 @@ def profile_of(seed: int, *kinds: str, voters: int = 5) -> Profile:
     return replace(profile, voters=voters, core=core, environment=environment, clients=3, read_share=0.4)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", LASTING)
 def test_a_healthy_quorum_serves(kind: str, seed: int) -> None:
@@ -48,6 +49,7 @@ def test_nodes_that_would_disturb_elections_are_cut_off_without_pre_vote() -> No
     assert set(draw_lasting_faults(simulation, simulation.split_random()).kinds.values()) == {"cut_off"}
 
 
+@pytest.mark.slow
 def test_the_only_node_with_a_state_does_not_stay_broken() -> None:
     simulation = Simulation(1, profile=profile_of(1, "down", voters=3))
     simulation.run()

@@ -83,6 +83,7 @@ def has_a_lingering_member(seed: int) -> bool:
     return bool(lingering)
 
 
+@pytest.mark.slow
 def test_a_removed_member_goes_on_for_a_while() -> None:
     """It also asks for votes, because nobody has told it."""
     assert any(map(has_a_lingering_member, range(SEEDS_MAX)))

@@ -3,6 +3,8 @@
 import math
 from dataclasses import replace
 
+import pytest
+
 from raft.testing.faults.parts import PARTS, parts_of
 from raft.testing.simulator import ACTIONS_PER_STEP, Simulation
 from tests.raft_simulator.case import Case
@@ -11,6 +13,7 @@ from tests.raft_simulator.minimise import minimise
 FAILS = Case(0, steps=3000, bug="reply-before-sync")
 
 
+@pytest.mark.slow
 def test_a_failing_run_is_made_smaller_and_fails_in_the_same_way() -> None:
     result = FAILS.run()
     small, how = minimise(FAILS, result)

@@ -67,16 +67,19 @@ def apply(words: list[str], word: list[str]) -> None:
     words[:] = {*words, *word}
 
 
+@pytest.mark.slow
 def test_a_state_in_the_order_of_a_set() -> None:
     with pytest.raises(CheckFailed, match=r"state_follows_the_log.*, but .* in another process"):
         check(lambda _: raft.JsonMachine(apply, []), lambda _: WORDS, seeds=[1], steps=900)
 
 
+@pytest.mark.slow
 def test_what_follows_the_log_is_the_same_everywhere() -> None:
     met = check(lambda _: Machine(lambda: {*WORDS}), lambda _: b"x", seeds=[1], steps=500)
     assert met["entries_repeated"] >= met["entries_committed"] > 0
 
 
+@pytest.mark.slow
 def test_a_program_that_begins_its_work_when_it_is_imported(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(
@@ -102,6 +105,7 @@ check(lambda _: raft.JsonMachine(apply, []), lambda _: ["h"], seeds=[1], steps=9
     assert "CheckFailed: seed 1: results_follow_the_log" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_machine_that_cannot_be_made_elsewhere() -> None:
     class Local(Machine):
         pass

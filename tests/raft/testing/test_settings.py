@@ -2,6 +2,8 @@
 
 from dataclasses import fields, replace
 
+import pytest
+
 from raft import NodeConfig
 from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import CoreSettings
@@ -27,6 +29,7 @@ def other_options(simulated: object, shipped: object) -> list[str]:
     return [name for name in names if getattr(simulated, name) != getattr(shipped, name)]
 
 
+@pytest.mark.slow
 def test_every_option_is_as_shipped() -> None:
     run = simulation()
     assert not run.run().violation
@@ -36,6 +39,7 @@ def test_every_option_is_as_shipped() -> None:
     assert other_options(core.config, shipped.core_config(core.run_id)) == []
 
 
+@pytest.mark.slow
 def test_followers_commit_unless_the_seed_disables_that() -> None:
     seeds = []
 

@@ -23,6 +23,7 @@ def test_a_seed_is_always_the_same_run(seed: int) -> None:
     assert run_seed(seed, steps=800) == run_seed(seed, steps=800)
 
 
+@pytest.mark.slow
 def test_different_seeds_are_different_runs() -> None:
     assert len({run_seed(seed, steps=100).trace_hash for seed in range(4)}) == 4
 

@@ -59,6 +59,7 @@ def append(sender: NodeId, to: NodeId, size: int, prev_index: int = 0) -> m.Appe
 # What it is for -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_an_entry_of_the_largest_size_passes(start: Start, ports: dict[NodeId, int]) -> None:
     a, b = await start(1, ports), await start(2, ports)
     await a.connected(2)
@@ -307,6 +308,7 @@ async def test_a_stream_that_never_begins_is_ended(start: Start, ports: dict[Nod
     assert b.stats.refusals_sent == 1
 
 
+@pytest.mark.slow
 async def test_an_oversize_frame_ends_the_stream_and_nothing_else(
     start: Start, ports: dict[NodeId, int]
 ) -> None:

@@ -225,6 +225,7 @@ async def test_an_error_in_the_block_breaks_the_pipe(ends: Ends) -> None:
     assert ending == "cancelled" or ending.startswith("PipeBroken"), ending
 
 
+@pytest.mark.sampled(cases=1)
 async def test_cancelling_the_block_breaks_the_pipe(ends: Ends) -> None:
     a, b = ends
     for i in range(20):
@@ -370,6 +371,7 @@ async def test_invalid_frames_are_refused_and_harm_nothing(ends: Ends) -> None:
     assert got == [b"good"]
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize("size", [1000, 100_000, 2 * MIB])
 async def test_a_slow_receiver_makes_the_sender_wait(ends: Ends, size: int) -> None:
     a, b = ends

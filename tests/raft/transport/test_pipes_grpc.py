@@ -278,6 +278,7 @@ async def test_a_pipe_that_does_not_begin_with_a_handshake_is_refused(
     assert not b.handler.senders
 
 
+@pytest.mark.slow
 async def test_the_largest_frame_passes_and_a_larger_one_breaks_the_pipe(
     start: Start, ports: dict[NodeId, int]
 ) -> None:

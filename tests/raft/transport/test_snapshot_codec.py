@@ -196,6 +196,7 @@ def test_malformed_data_is_refused_with_the_reason(data: bytes, text: str) -> No
         codec.decode(data)
 
 
+@pytest.mark.slow
 def test_the_largest_piece_passes_and_fits_a_pipe() -> None:
     largest = codec.SnapshotPiece(1, bytes(SNAPSHOT_POSITION_BYTES_MAX), bytes(SNAPSHOT_CHUNK_BYTES_MAX))
     data = codec.encode(largest)
@@ -203,6 +204,7 @@ def test_the_largest_piece_passes_and_fits_a_pipe() -> None:
     assert codec.decode(data) == largest
 
 
+@pytest.mark.slow
 def test_frames_that_are_too_large_are_neither_encoded_nor_decoded() -> None:
     position, data = bytes(SNAPSHOT_POSITION_BYTES_MAX + 1), bytes(SNAPSHOT_CHUNK_BYTES_MAX + 1)
     with pytest.raises(CodecError, match="a piece of 83886081 bytes; the limit is 83886080"):

@@ -33,6 +33,7 @@ def options(authority: str = "ca") -> TransportOptions:
     return TransportOptions(tls=tls, reconnect_max_s=0.1)
 
 
+@pytest.mark.slow
 async def test_members_with_certificates_are_a_cluster(tmp_path: Path, files: Path) -> None:
     async with Cluster(tmp_path, memory=False, transport=options()) as cluster:
         leader = await cluster.leader()
@@ -46,6 +47,7 @@ async def test_members_with_certificates_are_a_cluster(tmp_path: Path, files: Pa
                 await describe_cluster(address, timeout_s=10, options=stranger)
 
 
+@pytest.mark.slow
 async def test_a_member_with_a_certificate_of_another_authority_is_refused(
     tmp_path: Path, files: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -90,6 +92,7 @@ def test_new_certificate_files_are_used_once_they_match(
         PeerTls("ca-member.crt", "ca-member.key", "ca.crt")
 
 
+@pytest.mark.slow
 def test_a_member_knows_why_others_refuse_its_certificate(files: Path) -> None:
     def examined(name: str) -> OwnCertificate:
         return PeerTls(f"{name}.crt", f"{name}.key", "ca.crt").examine()
@@ -103,6 +106,7 @@ def test_a_member_knows_why_others_refuse_its_certificate(files: Path) -> None:
     assert "issuer" in examined("other-member").problem
 
 
+@pytest.mark.slow
 async def test_a_certificate_only_for_servers_is_named_as_the_reason(tmp_path: Path, files: Path) -> None:
     """The others reach this member, but it does not reach them."""
     make_certificate(files, "half", purposes="serverAuth")

@@ -249,6 +249,7 @@ async def test_a_fault_in_answering_an_unlisted_peer_is_not_fatal(
     await until(lambda: host.transport.connected() == {1}, "as a peer it is")
 
 
+@pytest.mark.slow
 async def test_the_number_of_unlisted_peers_is_limited(start: Start, ports: Ports) -> None:
     host = await start(2, ports, dialled={1: [ports[1]]}, options=LONG)
     at = {"addresses": (f"127.0.0.1:{ports[3]}",)}

@@ -95,6 +95,7 @@ async def assert_restores(client, directory, revision=None):
     assert found == (await client.hash_kv(client.endpoints[0], revision=revision)).hash
 
 
+@pytest.mark.slow
 async def test_a_restart_resumes_and_leaves_finished_files_alone(client, directory, monkeypatch):
     monkeypatch.setattr(service, "BULK_REPLY_BYTES", 1000)
     async with following(client, directory):
@@ -111,6 +112,7 @@ async def test_a_restart_resumes_and_leaves_finished_files_alone(client, directo
     await assert_restores(client, directory)
 
 
+@pytest.mark.slow
 async def test_the_archive_lacks_the_key_that_signs_tokens(client, directory, monkeypatch):
     keys = []
     real = auth.secrets.token_bytes
@@ -204,6 +206,7 @@ async def test_a_base_is_taken_after_somebody_has_emptied_the_directory(client, 
     await assert_restores(client, directory)
 
 
+@pytest.mark.slow
 async def test_commands_may_take_longer_than_the_timeout_to_arrive(client, directory, monkeypatch):
     add_commands = service.ArchiveService._add_commands
 

@@ -68,6 +68,7 @@ def tag(session):
     return b"".join(number.to_bytes(8) for number in (1, session, 1, 0))
 
 
+@pytest.mark.slow
 def test_a_revision_within_a_log_entry_is_exact(archive):
     def puts(*keys):
         return encode_batch(CommandKind.PUTS, [put_request(key) for key in keys])
@@ -205,6 +206,7 @@ def test_writes_after_the_last_moment_are_reported_and_can_be_chosen(archive, tm
     assert status == 1 and "ends at revision 4" in err
 
 
+@pytest.mark.slow
 def test_a_replay_needs_no_space_for_compacted_values(archive, tmp_path, monkeypatch):
     monkeypatch.setattr(replay, "_GARBAGE_BYTES_MIN", 0)
     archive.apply(encode_command(CommandKind.FORMAT, b""))
@@ -265,6 +267,7 @@ def test_bad_arguments_are_refused(archive, tmp_path, capsys):
         assert status == 2 and text in err
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_and_every_cut_is_found(archive):
     archive.poll(101, put("a"))
     archive.writer.finish_segment()
@@ -300,6 +303,7 @@ def test_an_earlier_base_replaces_a_damaged_one(archive):
     assert hash_of(saved(archive.directory)) == expected(archive, 3)
 
 
+@pytest.mark.slow
 def test_the_writer_resumes_after_a_tail_that_is_torn_anywhere(archive, tmp_path):
     archive.writer.finish_segment()
     archive.poll(101, put("a"))

@@ -152,6 +152,7 @@ SAMPLES = {
 }
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("subject", SAMPLES)
 async def test_a_sample(tmp_path, caplog, subject):
     walk = Walk(subject, tmp_path, caplog)

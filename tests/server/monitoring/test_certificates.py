@@ -137,6 +137,7 @@ def test_what_cannot_be_parsed_is_skipped():
     assert [each.common_name for each in from_pem(broken + pem([SHORT]))] == ["intermediate"]
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     "options",
     [

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from urllib.request import urlopen
 
+import pytest
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -104,6 +105,7 @@ async def test_metrics_are_those_of_etcd(tmp_path: Path, etcd: str) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_a_member_that_has_moved_says_so_until_the_cluster_knows(tmp_path: Path) -> None:
     port = free_port()
     seen = []

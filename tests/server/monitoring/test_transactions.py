@@ -4,6 +4,7 @@ import asyncio
 import re
 from pathlib import Path
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from coordinator.storage import keys
@@ -84,6 +85,7 @@ async def test_what_began_ended_and_was_called() -> None:
         assert asked[PREFIX + "calls_total", "refused"] == 1
 
 
+@pytest.mark.slow
 @virtually
 async def test_many_failing_participants_make_few_series() -> None:
     async with World() as world:
@@ -98,6 +100,7 @@ async def test_many_failing_participants_make_few_series() -> None:
         assert len(listed) == PARTICIPANTS_MAX
 
 
+@pytest.mark.slow
 @virtually
 async def test_transactions_that_nobody_executes_are_halted() -> None:
     async with World() as world:

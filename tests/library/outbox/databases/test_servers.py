@@ -24,6 +24,7 @@ def producer(request: pytest.FixtureRequest, servers: Any, producer: Producer) -
     return Producer(server.connect)
 
 
+@pytest.mark.slow
 async def test_relays_that_share_a_server(producer: Producer, tmp_path: Path) -> None:
     """Here they claim at the same moment, which SQLite does not allow."""
     consumer = Consumer(tmp_path / "consumer.db")

@@ -134,6 +134,7 @@ FINDINGS = [
 ]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("function", "verdict", "cause"), FINDINGS, ids=[each[0] for each in FINDINGS])
 def test_a_wrong_deploy_is_found_with_its_line(wrong, function: str, verdict: str, cause: str) -> None:
     group = wrong.groups[function]
@@ -150,6 +151,7 @@ def test_the_findings_are_grouped_and_counted(wrong) -> None:
     assert wrong.err.startswith("replaying shop: 0 of 26 workflows\n")
 
 
+@pytest.mark.slow
 def test_the_same_deploy_passes_once_it_is_right() -> None:
     found = check("right", "shop:flows")
     assert found.status == 0
@@ -162,6 +164,7 @@ def test_the_same_deploy_passes_once_it_is_right() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_blocking_workflows_are_checked_although_their_module_opens_its_worker() -> None:
     found = check("wrong", "shop:blocking", "--json")
     assert (found.status, found.report["counts"]["passed"]) == (1, 1)
@@ -184,6 +187,7 @@ def test_the_exit_status(arguments: str, status: int) -> None:
     assert check("wrong", "shop:flows", *arguments.split()).status == status
 
 
+@pytest.mark.slow
 def test_a_service_that_the_cluster_does_not_know_is_no_pass() -> None:
     found = check("right", "shop:unused")
     assert (found.status, found.out) == (3, "")

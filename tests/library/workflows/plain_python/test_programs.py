@@ -33,6 +33,7 @@ async def plainly(program, way: str):
     return outcome, effects
 
 
+@pytest.mark.sampled(cases=10)
 @pytest.mark.parametrize("way", ["once", "restart", "cancel"])
 @pytest.mark.parametrize(
     "program", [each for each in PROGRAMS if each not in HALTS], ids=lambda f: f.__name__
@@ -43,6 +44,7 @@ async def test_a_workflow_ends_as_plain_python_does(world: World, program, way: 
     assert (await as_a_workflow(world, program, way), EFFECTS) == expected
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("program", HALTS, ids=lambda program: program.__name__)
 @virtually
 async def test_or_else_it_halts_in_its_first_run(world: World, program) -> None:

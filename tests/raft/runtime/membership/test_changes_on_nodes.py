@@ -183,6 +183,7 @@ async def test_incarnations_are_committed(cluster: GrowingCluster) -> None:
     await until(all_known, "the incarnations of all members are in the configuration")
 
 
+@pytest.mark.slow
 async def test_the_members_come_back_from_the_log(cluster: GrowingCluster) -> None:
     leader = cluster.nodes[await cluster.leader()]
     await leader.add_member(4, [url(4)], **MADE)

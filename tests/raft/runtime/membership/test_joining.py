@@ -80,6 +80,7 @@ async def test_the_first_proposal_of_a_new_member_gets_its_result(tmp_path: Path
         assert await asyncio.gather(*(node.propose([job], timeout_s=60) for job in "ab")) == [2, 3]
 
 
+@pytest.mark.slow
 async def test_two_members_join_at_once_and_get_the_clusters_state_and_log(cluster: Growing) -> None:
     nodes = await asyncio.gather(cluster.grow(new_address()), cluster.grow(new_address()))
     for node in nodes:
@@ -148,6 +149,7 @@ async def test_a_new_member_replays_the_log_if_no_state_is_left(tmp_path: Path) 
         assert cluster.machines[2].state == ["mow"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("node_id", "cluster_id"), [(1, 0), (1, 77), (2, 77)], ids=["other id", "same ids", "other founder"]
 )
@@ -180,6 +182,7 @@ async def test_a_founder_restarts_with_seeds_that_it_has_removed(cluster: Growin
     assert await cluster.read(1) == ["restored", "mow"]
 
 
+@pytest.mark.slow
 async def test_members_restart_while_their_seeds_are_down_or_hang(
     cluster: Growing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -196,6 +199,7 @@ async def test_members_restart_while_their_seeds_are_down_or_hang(
     await cluster.write(node.node_id, "add", "wash")
 
 
+@pytest.mark.slow
 async def test_a_foreign_seed_is_ignored_beside_one_of_this_cluster(
     cluster: Growing, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -211,6 +215,7 @@ async def test_a_foreign_seed_is_ignored_beside_one_of_this_cluster(
     await cluster.join(address, foreign, cluster.address, is_learner=True)
 
 
+@pytest.mark.slow
 async def test_a_member_is_refused_if_its_seed_has_founded_the_cluster_again(cluster: Growing) -> None:
     address = new_address()
     await cluster.grow(address)
@@ -229,6 +234,7 @@ async def test_a_member_restarts_although_its_seed_has_lost_its_disk(tmp_path: P
         await cluster.join_as_founder(*cluster.members[2].peer_urls)
 
 
+@pytest.mark.slow
 async def test_an_interrupted_join_resumes_only_in_its_own_cluster(cluster: Growing) -> None:
     address, foreign = new_address(), new_address()
     await cluster.nodes[1].add_member(2, [f"http://{address}"], is_learner=True, timeout_s=60)

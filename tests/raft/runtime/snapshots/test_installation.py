@@ -63,6 +63,7 @@ class Holding(ShelfMachine):
         return self.apply(commands, applied_index)
 
 
+@pytest.mark.slow
 async def test_submitted_entries_are_applied_before_the_state_is_replaced(
     tmp_path: Path,
 ) -> None:
@@ -123,6 +124,7 @@ async def test_a_crash_around_the_switch_leaves_the_one_state_or_the_other(tmp_p
         await cluster.same_everywhere()
 
 
+@pytest.mark.slow
 async def test_a_snapshot_sent_during_an_installation_has_the_right_term(
     tmp_path: Path,
 ) -> None:

@@ -13,6 +13,7 @@ from tests.support.raft.cluster import Shelf, ShelfMachine, Shelves, away, until
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
 
+@pytest.mark.slow
 async def test_the_log_is_kept_to_its_size_and_to_what_is_flushed(tmp_path: Path) -> None:
     """Also if the log fills with commands that change nothing, and give the machine no reason to flush."""
     async with Shelves(tmp_path, size=1) as cluster:
@@ -191,6 +192,7 @@ async def test_the_log_after_a_snapshot_may_grow_by_the_size_of_the_snapshot(
         assert (node.status().first_index > 1) == is_short_of_space
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("who", ["nobody", "an absent member", "a slow member", "a sole voter"])
 async def test_more_than_the_minimum_is_kept_only_if_somebody_needs_it(tmp_path: Path, who: str) -> None:
     size = 1 if who == "a sole voter" else 3

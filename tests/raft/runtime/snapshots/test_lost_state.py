@@ -93,6 +93,7 @@ async def test_a_lost_state_in_a_cluster_of_one_is_refused_with_advice(tmp_path:
             await cluster.start(1)
 
 
+@pytest.mark.slow
 async def test_a_lost_state_is_replaced_only_after_the_end_of_the_log(tmp_path: Path) -> None:
     """The log on disk is as long as the snapshot, but its end was never committed, and the entries that
     replace it are not written yet. If the state were installed before a crash, the next start would take that
