@@ -9,8 +9,8 @@ since its output depends on the version of Python and on the width of the termin
 
 import argparse
 import sys
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -37,9 +37,20 @@ LIBRARY_PARSERS: Final = {
 }
 """The commands that pass their arguments on to a parser of the library."""
 SUMMARIZED_SUBCOMMANDS_MIN: Final = 10
+REPEATED_CHARACTERS_MAX: Final = 120
+"""A shorter paragraph is easier to read again than to look up."""
+COMMON_HEADING: Final = "Shared arguments"
 
 
 # --- Commands -----------------------------------------------------------------------------------------------
+
+
+class Argument(NamedTuple):
+    spelling: str
+    help: str
+
+    def __str__(self) -> str:
+        return f"`{self.spelling}`: {self.help}"
 
 
 class Group(NamedTuple):
@@ -47,7 +58,7 @@ class Group(NamedTuple):
 
     title: str
     description: str
-    arguments: tuple[str, ...]
+    arguments: tuple[Argument, ...]
 
     @property
     def heading(self) -> str:
@@ -68,6 +79,18 @@ class Command(NamedTuple):
         yield self
         for each in self.subcommands:
             yield from each.walk()
+
+    def link(self) -> str:
+        return link(f"`{self.name.split()[-1]}`", self.name)
+
+
+class Shared(NamedTuple):
+    """What several commands have in common. The page describes it once, and they link to that."""
+
+    groups: Sequence[Group]
+    arguments: Mapping[Argument, str]
+    """The heading under which each is described."""
+    texts: Container[str] = ()
 
 
 def read_command(name: str, summary: str, parser: argparse.ArgumentParser) -> Command:
@@ -91,7 +114,7 @@ def read_cluster(summary: str) -> Command:
     text = cluster.HELP.format(program="quorumlog cluster", commands="{commands}", currently="")
     description, _, epilog = text.partition("\n")[2].partition("{commands}")
     commands = tuple(
-        f"`{f'cluster {name} {each.usage}'.strip()}`: {each.help}" for name, each in cluster.COMMANDS.items()
+        Argument(f"cluster {name} {each.usage}".strip(), each.help) for name, each in cluster.COMMANDS.items()
     )
     return Command("cluster", summary, "COMMAND", description, [Group("", "", commands)], epilog)
 
@@ -110,10 +133,10 @@ def groups_of(parser: argparse.ArgumentParser) -> Iterator[Group]:
             yield Group(str(group.title), group.description or "", arguments)
 
 
-def describe(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
+def describe(parser: argparse.ArgumentParser, action: argparse.Action) -> Argument:
     if not action.help:
         raise ValueError(f"{parser.prog}: {spelling(action)} has no help")
-    return f"`{spelling(action)}`: {action.help % vars(action)}"
+    return Argument(spelling(action), action.help % vars(action))
 
 
 def spelling(action: argparse.Action) -> str:
@@ -148,45 +171,115 @@ def commands_page() -> Iterator[str]:
     program = read_command("", "", build_parser(with_server=True))
     own, global_options = program.groups
     uses = Counter(group for command in program.walk() for group in command.groups if group.title)
-    shared = [group for group, count in uses.items() if count > 1 and group.title != GLOBAL_OPTIONS_TITLE]
+    groups = [group for group, count in uses.items() if count > 1 and group.title != GLOBAL_OPTIONS_TITLE]
+    common = common_arguments(program.subcommands, uses_min=3)
     yield "## All commands"
-    yield contents(program)
+    yield summaries(program.subcommands)
     yield "## Global options"
     yield items([*global_options.arguments, *own.arguments])
-    for group in shared:
+    yield from (f"## {COMMON_HEADING}", items(common))
+    for group in groups:
         yield from (f"## {group.heading}", paragraph(group.description), items(group.arguments))
+    headings = {argument: group.heading for group in groups for argument in group.arguments}
+    shared = Shared(groups, headings | dict.fromkeys(common, COMMON_HEADING))
     for command in program.subcommands:
         yield from section(command, program, shared)
 
 
-def contents(command: Command) -> str:
-    """Return links to the subcommands. A few need no summaries, since their sections follow at once."""
-    if 0 < len(command.subcommands) < SUMMARIZED_SUBCOMMANDS_MIN:
-        links = (link(f"`{each.name.split()[-1]}`", each.name) for each in command.subcommands)
-        return paragraph(f"Subcommands: {', '.join(links)}.")
-    return "\n".join(f"* {link(f'`{each.name}`', each.name)}: {each.summary}" for each in command.subcommands)
+def summaries(commands: Iterable[Command]) -> str:
+    return "\n".join(f"* {link(f'`{each.name}`', each.name)}: {each.summary}" for each in commands)
 
 
-def section(command: Command, parent: Command, shared: Sequence[Group]) -> Iterator[str]:
-    """Yield the blocks for a command and its subcommands. Texts that repeat the parent's are left out."""
+def common_arguments(commands: Iterable[Command], uses_min: int) -> list[Argument]:
+    """Return the arguments that enough commands describe alike. Of each spelling, only the most used one."""
+    uses = Counter(argument for each in commands for group in each.groups[:1] for argument in group.arguments)
+    most_used = {argument.spelling: argument for argument, _ in reversed(uses.most_common())}
+    return [each for each in uses if uses[each] >= uses_min and most_used[each.spelling] == each]
+
+
+def common_texts(commands: Iterable[Command]) -> dict[str, list[Command]]:
+    """Return the long paragraphs that several commands have, each with those commands."""
+    users = defaultdict(list)
+    for command in commands:
+        for text in [*command.description.split("\n\n"), command.epilog]:
+            users[text.strip()].append(command)
+    return {
+        text: each for text, each in users.items() if len(each) > 1 and len(text) > REPEATED_CHARACTERS_MAX
+    }
+
+
+def section(command: Command, parent: Command, shared: Shared) -> Iterator[str]:
     yield f"{'###' if parent.name else '##'} {command.name}"
-    yield code(f"quorumlog {command.name} {command.usage}")
-    repeats_parent = command.description == parent.description
-    yield from blocks(f"{command.summary}." if repeats_parent else command.description)
-    yield contents(command)
+    if command.usage != "COMMAND":
+        yield code(f"quorumlog {command.name} {command.usage}")
+    yield from body(command, parent, shared)
+    if command.subcommands:
+        yield from subcommands(command, shared)
+
+
+def body(command: Command, parent: Command, shared: Shared) -> Iterator[str]:
+    """Yield the blocks that describe a command, with links in place of what it shares with others."""
+    description = f"{command.summary}." if command.description == parent.description else command.description
+    paragraphs, epilog = description.split("\n\n"), "" if command.epilog == parent.epilog else command.epilog
+    yield from blocks("\n\n".join(each for each in paragraphs if each.strip() not in shared.texts))
+    if any(each.strip() in shared.texts for each in [*paragraphs, epilog]):
+        yield f"See also the notes under {parent.link()}."
     if command.name in SERVERS:
         yield f"Its options are the [settings of `{command.name}`](settings.md#quorumlog-{command.name})."
+    yield from arguments_of(command, shared)
+    if epilog.strip() not in shared.texts:
+        yield from blocks(epilog)
+
+
+def arguments_of(command: Command, shared: Shared) -> Iterator[str]:
+    links = []
     for group in command.groups:
-        if group not in shared and group.title != GLOBAL_OPTIONS_TITLE:
+        if group in shared.groups:
+            links.append(link(group.title, group.heading))
+        elif group.title != GLOBAL_OPTIONS_TITLE:
             if group.title:
                 yield paragraph(f"{capitalized(group.title)}. {group.description}")
-            yield items(group.arguments)
-    if links := [link(group.title, group.heading) for group in shared if group in command.groups]:
+            yield items(each for each in group.arguments if each not in shared.arguments)
+            links += [
+                link(f"`{each.spelling.split()[0].rstrip(',')}`", shared.arguments[each])
+                for each in group.arguments
+                if each in shared.arguments and each.spelling.startswith("-")  # the usage shows the others
+            ]
+    if links:
         yield f"Shared options: {', '.join(links)}."
-    if command.epilog != parent.epilog:
-        yield from blocks(command.epilog)
-    for each in command.subcommands:
-        yield from section(each, command, shared)
+
+
+def subcommands(parent: Command, shared: Shared) -> Iterator[str]:
+    """Yield what the subcommands have in common, and each of them. A short one needs no section."""
+    common = [
+        each for each in common_arguments(parent.subcommands, uses_min=2) if each not in shared.arguments
+    ]
+    texts = common_texts(
+        each._replace(description="", epilog="") if each.description == parent.description else each
+        for each in parent.subcommands
+    )
+    shared = Shared(shared.groups, {**shared.arguments, **dict.fromkeys(common, parent.name)}, texts)
+    bodies = [(each, list(filter(None, body(each, parent, shared)))) for each in parent.subcommands]
+    longer = [each for each, parts in bodies if len(parts) > 1]
+    if len(longer) == len(bodies) < SUMMARIZED_SUBCOMMANDS_MIN:
+        yield f"Subcommands: {', '.join(map(Command.link, longer))}."
+    else:
+        yield "\n".join(
+            summaries([each]) if each in longer else items([f"`{short_usage(each)}`: {parts[0]}"])
+            for each, parts in bodies
+        )
+    if common:
+        yield from ("Shared arguments:", items(common))
+    for text, users in texts.items():
+        first, *rest = filter(None, blocks(text))
+        yield from (f"**Note for {', '.join(map(Command.link, users))}.**\n{first}", *rest)
+    for each in longer:
+        yield from section(each, parent, shared)
+
+
+def short_usage(command: Command) -> str:
+    """Return the usage of a command whose only options are the global ones."""
+    return f"quorumlog {command.name} {command.usage}".removesuffix("[OPTIONS]").strip()
 
 
 # --- Settings -----------------------------------------------------------------------------------------------
@@ -200,31 +293,24 @@ def settings_page() -> Iterator[str]:
 def settings_of(
     name: str, groups: Mapping[str, Sequence[Option]], described: Sequence[Option]
 ) -> Iterator[str]:
-    """Yield the settings of one server. Those that are `described` already get only a link."""
+    """Yield the settings of one server. Those that are `described` already are only named."""
     yield f"## quorumlog {name}"
     for title, options in groups.items():
         topic, _, manual = title.removesuffix(")").partition(" (")
         yield f"### {capitalized(topic)}"
         if manual:
             yield f"{capitalized(manual)}."
-        if same := [each for each in options if each in described]:
-            yield "These are the same as for `serve`:"
-            yield "\n".join(f"* {link(f'`--{each.name}`', flag_of(each))}" for each in same)
-        for option in options:
-            if option not in described:
-                yield from setting(option)
+        yield items(setting(each) for each in options if each not in described)
+        if same := [f"`--{each.name}`" for each in options if each in described]:
+            yield paragraph(f"As for `serve`: {', '.join(same)}.")
 
 
-def flag_of(option: Option) -> str:
-    return f"--{option.name}" if option.is_switch else f"--{option.name} {option.metavar}"
-
-
-def setting(option: Option) -> Iterator[str]:
+def setting(option: Option) -> str:
+    flag = f"--{option.name}" if option.is_switch else f"--{option.name} {option.metavar}"
     text, _, default = option.help.partition(" (default: ")
     default = f"`{option.default}`" if option.default else default.removesuffix(")")
-    yield f"#### `{flag_of(option)}`"
-    yield paragraph(capitalized(text) + ("" if text.endswith(".") else "."))
-    yield items([f"Variable: {option.env}", *([f"Default: {default}"] if default else [])])
+    is_obvious = not default or (option.is_switch and option.default == "false")
+    return f"`{flag}`: {text}" + ("" if is_obvious else f" (default: {default})")
 
 
 # --- The files ----------------------------------------------------------------------------------------------

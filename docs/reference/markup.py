@@ -32,8 +32,8 @@ def paragraph(text: str, *, is_item: bool = False) -> str:
     ).replace(_NO_BREAK, " ")
 
 
-def items(texts: Iterable[str]) -> str:
-    return "\n".join(paragraph(text, is_item=True) for text in texts)
+def items(texts: Iterable[object]) -> str:
+    return "\n".join(paragraph(str(text), is_item=True) for text in texts)
 
 
 def code(text: str, language: str = "text") -> str:

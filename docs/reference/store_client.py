@@ -31,6 +31,14 @@ INTERNAL_METHODS: Final = {"metadata", "to_request"}
 """They convert a value for the wire, and only the client calls them."""
 
 _MODULE_PREFIX: Final = re.compile(r"\b(acks|results|wire)\.")
+_OBVIOUS_ANNOTATION: Final = re.compile(
+    r"""
+      :\ (?: bool(?==(?:True|False)) | int(?==\d) | str(?==') )   # the default shows it
+    | (?<=\btimeout_s) :\ float\ \|\ None                         # the page's introduction has these
+    | (?<=\back) :\ AckWish\ \|\ None
+    """,
+    re.VERBOSE,
+)
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -62,7 +70,7 @@ def class_section(node: ast.ClassDef) -> Iterator[str]:
     public = [each for each in methods if not each.name.startswith("_") and each.name not in INTERNAL_METHODS]
     properties = [each for each in public if "property" in map(ast.unparse, each.decorator_list)]
     yield f"### {node.name}"
-    if node.name.endswith("Client"):  # users construct no other class that has an __init__
+    if node.name == "Client":  # SyncClient takes the same, and users construct no other with an __init__
         yield from (code(signature(node.name, each), "python") for each in methods if each.name == "__init__")
     yield from blocks(docstring(node.name, node))
     if bases := [name for name in map(ast.unparse, node.bases) if name in kvstore.client.__all__]:
@@ -71,17 +79,28 @@ def class_section(node: ast.ClassDef) -> Iterator[str]:
         pair for each in methods if each.name == "__init__" for pair in variables(each.body, "self")
     ]
     fields = [text for name, text in [*variables(node.body), *attributes] if not name.startswith("_")]
-    yield items([*fields, *(property_item(node.name, each) for each in properties)])
-    for each in public:
-        if each not in properties:
+    fields += [property_item(node.name, each) for each in properties]
+    public = [each for each in public if each not in properties]
+    if node.name == "Client":  # other pages link to its methods
+        yield items(fields)
+        for each in public:
             yield from function_section("####", f"{node.name}.{each.name}", each)
+    else:
+        yield items([*fields, *(method_item(node.name, each) for each in public)])
 
 
 def function_section(level: str, name: str, node: Function) -> Iterator[str]:
-    keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
     yield f"{level} {name}"
-    yield code(signature(f"{keyword} {node.name}", node), "python")
+    yield code(definition(node), "python")
     yield from blocks(docstring(name, node))
+
+
+def definition(node: Function) -> str:
+    return signature(f"{'async def' if isinstance(node, ast.AsyncFunctionDef) else 'def'} {node.name}", node)
+
+
+def method_item(owner: str, node: Function) -> str:
+    return f"`{definition(node)}`: {docstring(f'{owner}.{node.name}', node)}"
 
 
 def property_item(owner: str, node: Function) -> str:
@@ -114,7 +133,8 @@ def is_forwarded_method(node: ast.Assign | ast.AnnAssign) -> bool:
 
 def signature(name: str, node: Function) -> str:
     """Return a signature without `self`, wrapped between its parameters."""
-    parameters = unparse(node.args).removeprefix("self").removeprefix(", ").replace("=", " = ")
+    parameters = unparse(node.args).removeprefix("self").removeprefix(", ")
+    parameters = re.sub(r"(: [^:=]+)=", r"\1 = ", _OBVIOUS_ANNOTATION.sub("", parameters))
     result = "" if node.name == "__init__" else f" -> {unparse(node.returns)}"
     line = f"{name}({parameters}){result}"
     if len(line) <= WIDTH:

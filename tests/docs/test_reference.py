@@ -54,7 +54,7 @@ def test_every_command_and_option_is_named() -> None:
     options = {option for action in shown for option in action.option_strings} - {"-h", "--help"}
 
     assert options <= set(re.findall(r"-[\w-]+", text))
-    assert not [parser.prog for parser in parsers if f"\n{parser.prog}" not in text]
+    assert not [parser.prog for parser in parsers if not re.search(rf"\n(\* `)?{parser.prog}", text)]
     assert "`cluster partition GROUPS`" in text and "quorumlog outbox retry SOURCE ID..." in text
 
 
