@@ -1,4 +1,4 @@
-"""The search for faults on the programs in examples/classic_bugs, as the manual reports it."""
+"""The search for faults on the programs in examples/classic_bugs, as its README reports it."""
 
 import re
 import subprocess
@@ -35,9 +35,9 @@ def search(program, version, directory):
     return subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, text=True).stdout
 
 
-def test_every_program_is_tested_and_listed_in_the_manual():
-    page = (ROOT / "docs/reference/fault-testing.md").read_text("utf-8")
-    listed = set(re.findall(r"classic_bugs/(\w+\.py)\)", page))
+def test_every_program_is_tested_and_listed():
+    page = (FOLDER / "README.md").read_text("utf-8")
+    listed = set(re.findall(r"\]\((\w+\.py)\)", page))
     assert {path.name for path in FOLDER.glob("test_*.py")} == set(SYMPTOMS) == listed
 
 

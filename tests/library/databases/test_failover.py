@@ -159,14 +159,14 @@ async def test_the_ledger_agrees_with_what_was_reported(
         assert LOST_BRANCH in broken[key], "the decision must at least notice that its branch is lost"
 
 
-def test_the_manual_has_this_matrix() -> None:
+def test_the_design_notes_have_this_matrix() -> None:
     rows = [
         ("while commits wait for the standby", *DATABASES),
         *((f.description, *f.verdicts) for f in FAULTS.values()),
     ]
     head, *body = (f"| {' | '.join(row)} |\n" for row in rows)
     table = f"\n\n{head}|---|---|---|---|\n{''.join(body)}\n"
-    assert table in (ROOT / "docs/reference/database-support.md").read_text("utf-8")
+    assert table in (ROOT / "design/long-runs.md").read_text("utf-8")
 
 
 async def call(source: Any, kind: str, op: str, gid: str) -> int:
