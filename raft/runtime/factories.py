@@ -41,19 +41,14 @@ class MakeRaft(Protocol):
     ) -> Raft: ...
 
 
-class OpenLog(Protocol):
-    """A factory with the signature of `open_log`. It is called in the log's worker."""
-
-    def __call__(self, disk: Disk, directory: str, identity: Identity, options: LogOptions) -> LogStore: ...
-
-
 @dataclass(frozen=True, slots=True)
 class NodeFactories:
     """The factories that `Node.start` uses. The defaults are those of production."""
 
     make_raft: MakeRaft = Raft
     make_core: Callable[[Raft], RawNode] = RawNode
-    open_log: OpenLog = open_log
+    open_log: Callable[[Disk, str, Identity, LogOptions], LogStore] = open_log
+    """Called in the log's worker."""
     random_bits: RandomBits = secrets.randbits
     """The source of the run id, snapshot ids, and the seed of the core's own generator. No two processes may
     ever draw the same numbers."""

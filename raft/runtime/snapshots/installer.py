@@ -26,35 +26,24 @@ import asyncio
 import logging
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, Protocol
+from typing import Any
 
 from raft.common.plugins import Plugin, Plugins
 from raft.core.errors import LogsDiverged
 from raft.core.raw_node import RawNode
 from raft.core.ready import StateRestored
 from raft.core.term_history import NO_TERMS, TermHistory
-from raft.core.types import LogIndex, LogReader, Membership, NodeId, SnapshotMeta, Term
+from raft.core.types import LogIndex, LogReader, NodeId, SnapshotMeta
 from raft.runtime.applier import Applier, StateMachineError
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.proposals.table import Proposals
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSink
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Worker
-from raft.storage.past_terms import PastTerms
+from raft.storage.directory import DataDirectory
 from raft.transport.snapshot_codec import Outcome
 
 logger = logging.getLogger(__name__)
-
-
-class InstallIntents(Protocol):
-    """Where the intent record of an installation is stored: raft.storage.directory.DataDirectory."""
-
-    def record_installing(self, index: LogIndex, term: Term, membership: Membership) -> None: ...
-
-    def clear_installing(self) -> None: ...
-
-    @property
-    def terms(self) -> PastTerms: ...
 
 
 class Phase(Enum):
@@ -85,7 +74,7 @@ class Installer(Plugin):
         applier: Applier,
         proposals: Proposals,
         writer: LogWriter,
-        intents: InstallIntents,
+        intents: DataDirectory,
         worker: Worker,
         stats: NodeStats,
         plugins: Plugins,

@@ -16,15 +16,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, cast
 
 from raft.core.errors import MemberRemoved, StorageError
 from raft.core.messages import ChangeRequest, Message, Propose
 from raft.core.types import NodeId
 from raft.storage.errors import IncarnationMismatch
 from raft.testing.world.clock import TICK, Time
-from raft.testing.world.event_loop import VirtualLoop
-from raft.testing.world.interface import World
 from raft.transport.interface import IdentityRefused, Peer, Pipe, PipeBroken, TransportHandler, TransportStats
 from raft.transport.pipe import (
     CLOSED,
@@ -36,33 +34,17 @@ from raft.transport.pipe import (
 )
 
 if TYPE_CHECKING:
-    from random import Random
-
     from raft.runtime.driver import Driver
-    from raft.storage.directory import DataDirectory
-    from raft.testing.faults.replaced_disks import ReplacedDisks
+    from raft.testing.nodes.node import SimNode
 
 REPORTED_LOSS_SHARE = 0.5
 """Share of losses that are reported to the sender after the fact."""
 
 
-class Process(Protocol):
-    """A node's process, as the transports of other nodes see it."""
-
-    node_id: NodeId
-    world: World
-    random: Random
-    loop: VirtualLoop
-    incarnation: int
-    transport: VirtualTransport
-    directory: DataDirectory
-    replaced_disks: ReplacedDisks
-
-
 class VirtualTransport:
     """The transport of one process. `find` returns another member's transport, if that member is running."""
 
-    def __init__(self, process: Process, find: Callable[[NodeId], VirtualTransport | None]) -> None:
+    def __init__(self, process: SimNode, find: Callable[[NodeId], VirtualTransport | None]) -> None:
         self.process = process
         self.find = find
         self.handler: TransportHandler | None = None
