@@ -6,12 +6,11 @@ from raft.core.changes import unsatisfiable_reasons
 from raft.core.errors import InvariantViolation
 from raft.core.placement import LeaderReason
 from raft.runtime.membership.members import check_peer_urls, logged_members, logged_membership
-from raft.runtime.offline_log import LoggedCommand, StateLost, logged_commands
+from raft.runtime.offline_log import StateLost, logged_commands
 from raft.semisync.stats import WAIT_BUCKETS_MS, AckCounters, AckStats
 from raft.storage.durations import BOUNDS_S, Durations
 from raft.storage.last_append import uptime_s
 from raft.transport.address import address_of, check_can_listen
-from raft.transport.interface import TransportStats
 
 __all__ = [
     "ACK_REPLICAS_MAX",
@@ -25,9 +24,7 @@ __all__ = [
     "Durations",
     "InvariantViolation",
     "LeaderReason",
-    "LoggedCommand",
     "StateLost",
-    "TransportStats",
     "address_of",
     "check_can_listen",
     "check_label",

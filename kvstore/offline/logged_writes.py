@@ -22,7 +22,8 @@ from kvstore.pb import rpc_pb2
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PutsRequest, SessionCommand, TxnsRequest, WritesRequest
 from raft import Inspection
-from raft.internal import LoggedCommand, logged_commands
+from raft import LogEntry as RaftEntry
+from raft.internal import logged_commands
 
 _TARGETS: Final[Mapping[int, tuple[Target, str]]] = {
     rpc_pb2.Compare.VALUE: ("value", "value"),
@@ -60,7 +61,7 @@ def read_log(inspection: Inspection, name: str, *, is_restored: bool = False) ->
     return MemberLog(NodeLog(name, commit_index, entries), member_id, voters)
 
 
-def _decode_entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator[LogEntry]:
+def _decode_entries(log: Iterable[RaftEntry], is_restored: bool) -> Iterator[LogEntry]:
     """Yield the log's entries. If the log contains every auth change, replay them to determine which CHECKED
     commands were skipped."""
     auth = None
@@ -80,7 +81,7 @@ def _decode_entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator
         yield entry
 
 
-def _decode_entry(logged: LoggedCommand, command: bytes) -> LogEntry:
+def _decode_entry(logged: RaftEntry, command: bytes) -> LogEntry:
     tags = []
     if command and command[0] == CommandKind.SESSION:
         try:

@@ -23,24 +23,12 @@ BATCH_ENTRIES_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 1024 * 1024
 
 
-class LoggedCommand(NamedTuple):
-    index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
-    term: Term
-    command: bytes | None
-    """The command as passed to `propose`, or None for the library's internal entries."""
-
-
-def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[LoggedCommand]:
+def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[LogEntry]:
     """Yield the log entries after index `after`, in order, skipping overwritten and dropped entries.
 
     Entries may be uncommitted; `found.hard_state` has the member's last known commit index. Raises OSError,
     and ValueError if the log cannot be scanned completely.
     """
-    for entry in _read_entries(found, after):
-        yield LoggedCommand(entry.index, entry.term, entry.command)
-
-
-def _read_entries(found: Inspection, after: LogIndex) -> Iterator[LogEntry]:
     if found.scan is None:
         raise ValueError(f"the log of {found.path} cannot be read as a whole")
     for info, data in found.entries_with_data(after + 1):
@@ -106,7 +94,7 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     last_index, committed = terms.last_index, max(_commit_index(found), applied)
     if is_only_committed:
         last_index = min(last_index, committed)
-    entries = takewhile(lambda entry: entry.index <= last_index, _read_entries(found, applied))
+    entries = takewhile(lambda entry: entry.index <= last_index, logged_commands(found, after=applied))
     if isinstance(machine, CheckedMachine):
         machine.follow_log()
     for batch in _batch_entries(entries):
