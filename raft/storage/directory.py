@@ -249,10 +249,7 @@ class DataDirectory:
             raise TooManyPeers(f"{self.path}/{PEERS_NAME} is full: it lists {PEERS_MAX} members")
         incarnations = {**self._incarnations, node_id: incarnation}
         content = {f"{peer:x}": f"{number:x}" for peer, number in sorted(incarnations.items())}
-        try:
-            write_json(self.disk, self.path, PEERS_NAME, {"incarnations": content})
-        except OSError as error:
-            raise self._unwritable(PEERS_NAME, error) from error
+        self._write(PEERS_NAME, {"incarnations": content})
         self._incarnations = incarnations
 
     # Starts: see starts.py
@@ -299,21 +296,14 @@ class DataDirectory:
         """Durably record that a snapshot at `index` is about to replace the state. The entry there has
         `term`, and `membership` is in force. Blocks. Raises StorageError: fatal."""
         content = {"index": index, "term": term, "membership": encode_membership(membership).hex()}
-        try:
-            write_json(self.disk, self.path, INSTALLING_NAME, content)
-        except OSError as error:
-            raise self._unwritable(INSTALLING_NAME, error) from error
+        self._write(INSTALLING_NAME, content)
 
     def installing(self) -> tuple[LogIndex, Term, Membership] | None:
         """Return what `record_installing` wrote, or None after `clear_installing`. Raises CorruptIdentity,
         StorageError."""
         path = f"{self.path}/{INSTALLING_NAME}"
-        try:
-            content = read_json(self.disk, self.path, INSTALLING_NAME)
-        except FileNotFoundError:
+        if (content := self._read(INSTALLING_NAME)) is None:
             return None
-        except OSError as error:
-            raise StorageError(f"{path} cannot be read: {error.strerror or error}") from error
         index, term = content.get("index"), content.get("term")
         if not isinstance(index, int) or not isinstance(term, int) or index < 1 or term < 1:
             raise CorruptIdentity(path, "a field is missing or invalid")
@@ -332,10 +322,7 @@ class DataDirectory:
         Blocks. Raises StorageError: fatal."""
         if self.is_removed:
             return
-        try:
-            write_json(self.disk, self.path, REMOVED_NAME, {"node_id": f"{self.identity.node_id:x}"})
-        except OSError as error:
-            raise self._unwritable(REMOVED_NAME, error) from error
+        self._write(REMOVED_NAME, {"node_id": f"{self.identity.node_id:x}"})
         self.is_removed = True
 
     def record_copy(self, original: str | None) -> None:
@@ -345,24 +332,29 @@ class DataDirectory:
             self._remove(COPY_NAME)
             return
         content = {"incarnation": f"{self.identity.incarnation:x}", "original": original}
-        try:
-            write_json(self.disk, self.path, COPY_NAME, content)
-        except OSError as error:
-            raise self._unwritable(COPY_NAME, error) from error
+        self._write(COPY_NAME, content)
 
     def original(self) -> str | None:
         """Return the address that `record_copy` wrote, unless the directory has a new identity. Raises
         StorageError."""
+        if (content := self._read(COPY_NAME)) is None:
+            return None
+        is_own = content.get("incarnation") == f"{self.identity.incarnation:x}"
+        return str(content.get("original")) if is_own else None
+
+    def _read(self, name: str) -> dict[str, Any] | None:
         try:
-            content = read_json(self.disk, self.path, COPY_NAME)
+            return read_json(self.disk, self.path, name)
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise StorageError(
-                f"{self.path}/{COPY_NAME} cannot be read: {error.strerror or error}"
-            ) from error
-        is_own = content.get("incarnation") == f"{self.identity.incarnation:x}"
-        return str(content.get("original")) if is_own else None
+            raise StorageError(f"{self.path}/{name} cannot be read: {error.strerror or error}") from error
+
+    def _write(self, name: str, content: Mapping[str, Any]) -> None:
+        try:
+            write_json(self.disk, self.path, name, content)
+        except OSError as error:
+            raise self._unwritable(name, error) from error
 
     def _remove(self, name: str) -> None:
         try:
