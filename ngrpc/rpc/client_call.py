@@ -273,7 +273,7 @@ class ClientCall(Call):
                 self._finish(Outcome(StatusCode.UNAVAILABLE, str(fault)))
             return
         self._link, self._stream = link, stream
-        stream.call = self._waker()
+        stream.call = _WeakWaker(self)  # the stream must not keep the call alive
         if self._request is not None:
             stream.send(compress(self._request, self._encoding) if self._encoding else self._request)
             stream.finish()
@@ -286,10 +286,6 @@ class ClientCall(Call):
         self._retries_left -= 1
         self._dial_task = asyncio.get_running_loop().create_task(self._dial())
         return True
-
-    def _waker(self) -> Any:
-        """Return the object that the stream wakes. It must not keep the call alive."""
-        return _WeakWaker(self)
 
     def wake(self) -> None:
         if self._early_link is not None:

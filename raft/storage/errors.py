@@ -120,7 +120,6 @@ class IncarnationMismatch(RaftError):
         )
         self.node_id = node_id
         self.known = known
-        self.presented = presented
 
 
 class TooManyPeers(RaftError):

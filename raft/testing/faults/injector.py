@@ -37,11 +37,9 @@ def repeat(world: World, random: Random, mean_ticks: float, action: Callable[[],
 class FaultInjector:
     """Schedules all faults of a run except per-message faults."""
 
-    def __init__(self, world: World, cut: Callable[[list[Link]], None], heal: Callable[[], None]) -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self._random = world.split_random()
-        self._cut = cut
-        self._heal = heal
         self._partition = 0
         """The newest partition's number, so that an older partition's timer does not heal it."""
 
@@ -179,8 +177,8 @@ class FaultInjector:
             self._end_partition()
             return
         share, links = plan[0]
-        self._heal()
-        self._cut(links)
+        world.network.heal()
+        world.network.cut(links)
         both = set(links)
         world.counts["one_way_cuts"] += sum((b, a) not in both for a, b in links)
         if world.trace is not None:
@@ -188,7 +186,7 @@ class FaultInjector:
         world.clock.call_later(int(share * length), self._advance_plan, number, plan[1:], length)
 
     def _end_partition(self) -> None:
-        self._heal()
+        self._world.network.heal()
         self._world.note(0, "all links are healed")
         if self._world.profile.snapshots.unsolicited_ticks:
             self._send_to_stale_nodes()
