@@ -52,22 +52,15 @@ class AckOperator:
 
     # Requests
 
-    def _draw_node(self) -> SimNode | None:
-        world, random = self._world, self._random
-        nodes = [node for _, node in sorted(world.nodes.items()) if node.up and not node.paused]
-        leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_term]
-        candidates = leaders if leaders and random.random() < 0.8 else nodes
-        return random.choice(candidates) if candidates else None
-
     def _set_priority(self) -> None:
-        node = self._draw_node()
+        node = self._requests.draw_node(leader_share=0.8)
         if node is not None and (view := node.core.membership.effective).members:
             member = self._random.choice(sorted(view.members))
             labels = dict(dict(view.labels).get(member, ())) | {PRIORITY_LABEL: self._random.choice("0012")}
             self._request(node, MembershipChange(labels=((member, tuple(sorted(labels.items()))),)))
 
     def _change(self) -> None:
-        node = self._draw_node()
+        node = self._requests.draw_node(leader_share=0.8)
         is_on = self._world.cluster.configurations.newest.ack.policy.is_on
         settings = self._world.profile.acks
         if node is None or (is_on and settings.is_permanent):

@@ -122,7 +122,7 @@ class Operator:
     # Changes
 
     def _change(self) -> None:
-        node = self._draw_node()
+        node = self._requests.draw_node(leader_share=0.6)
         if node is None:
             return
         world, cluster = self._world, self._world.cluster
@@ -142,14 +142,6 @@ class Operator:
         details = tuple((node_id, encode_details((peer_url(node_id),))) for node_id in added)
         change = replace(change, details=details)
         node.loop.post(self._requests.change, node, change, "changes_refused", partial(_has_members, change))
-
-    def _draw_node(self) -> SimNode | None:
-        """Draw a node: half the time a leader, if there is one."""
-        world, random = self._world, self._random
-        nodes = [node for _, node in sorted(world.nodes.items()) if node.up and not node.paused]
-        leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_term]
-        candidates = leaders if leaders and random.random() < 0.6 else nodes
-        return random.choice(candidates) if candidates else None
 
     def _draw(self, view: Membership) -> MembershipChange:
         random, settings = self._random, self._world.profile.membership
@@ -215,7 +207,7 @@ class Operator:
     # Transfers
 
     def _transfer(self) -> None:
-        node = self._draw_node()
+        node = self._requests.draw_node(leader_share=0.6)
         if node is None:
             return
         world, random = self._world, self._random

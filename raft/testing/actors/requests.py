@@ -28,6 +28,14 @@ class PendingRequests:
         ticks = self._world.profile.core.election_timeout_ticks
         return TICK_S * ticks * (0.2 + 5 * self._random.random())
 
+    def draw_node(self, leader_share: float) -> SimNode | None:
+        """Draw a running node to ask: with the probability `leader_share` a leader, if there is one."""
+        world, random = self._world, self._random
+        nodes = [node for _, node in sorted(world.nodes.items()) if node.up and not node.paused]
+        leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_term]
+        candidates = leaders if leaders and random.random() < leader_share else nodes
+        return random.choice(candidates) if candidates else None
+
     def change(
         self,
         node: SimNode,
