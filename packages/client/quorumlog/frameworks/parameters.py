@@ -145,4 +145,7 @@ def _may_come_from_path(parameter: Parameter, position: int) -> bool:
 
 def _resolve(work: Callable[..., Any], annotation: Any, local_names: Mapping[str, Any]) -> Any:
     hint = resolve_annotation(work, annotation, local_names)
-    return hint.__value__ if type(hint).__name__ == "TypeAliasType" else hint
+    try:
+        return hint.__value__ if type(hint).__name__ == "TypeAliasType" else hint
+    except AttributeError, NameError, TypeError:  # the alias names what only type checkers know
+        return str(annotation)
