@@ -33,7 +33,6 @@ from coordinator.errors import (
     BadRequest,
     CoordinatorError,
     Denied,
-    NotFound,
     StoreUnavailable,
 )
 from coordinator.models.workflow import CALLBACK_BRANCH_ID
@@ -299,9 +298,7 @@ class DtmWorkflows:
         transaction.trace = read_trace(request.headers)
         with suppress(AlreadyDecided):  # the response carries its outcome
             await self._coordinator.prepare(transaction, request.scope)
-        stored = await self._coordinator.get(transaction.gid)
-        if stored is None:
-            raise NotFound(f"there is no transaction {transaction.gid}")
+        stored = await self._coordinator.existing(transaction.gid)
         result, steps = await self._coordinator.workflows.dtm.progress(stored)
         return dtm_answer(
             {

@@ -57,10 +57,8 @@ async def enforce_rule(rule: Rule, request: Request, coordinator: Coordinator) -
 
 
 async def _check_transaction(gid: str, request: Request, coordinator: Coordinator) -> None:
-    transaction = await coordinator.get(gid)
-    if transaction is None:  # otherwise the handler could find one that another service just created
-        raise NotFound(f"there is no transaction {gid}")
-    request.scope.check(transaction)
+    # An unknown id is refused here: the handler could find one that another service has just created.
+    request.scope.check(await coordinator.existing(gid))
 
 
 class Route(NamedTuple):

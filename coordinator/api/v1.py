@@ -91,7 +91,7 @@ class V1:
     async def show(self, request: Request) -> Response:
         with_payloads = Params(request, ("payloads",)).flag("payloads")
         gid = request.path_params["gid"]
-        transaction = await self._existing(gid)
+        transaction = await self._coordinator.existing(gid)
         details = await self._render_details(transaction, request.scope, with_payloads=with_payloads)
         if transaction.model != "workflow":  # whose values are in its history
             is_hidden = await hides_payloads(self._coordinator.workflows, transaction.service)
@@ -230,16 +230,10 @@ class V1:
 
     async def _details_after_action(self, gid: str, scope: Scope) -> views.Json:
         try:
-            return await self._render_details(await self._existing(gid), scope)
+            return await self._render_details(await self._coordinator.existing(gid), scope)
         except Unreadable as error:  # the action succeeded, but e.g. a timeline entry is corrupt
             error.applied = "yes"
             raise
-
-    async def _existing(self, gid: str) -> Transaction:
-        transaction = await self._coordinator.get(gid)
-        if transaction is None:
-            raise NotFound(f"there is no transaction {gid}")
-        return transaction
 
     async def _render_details(
         self, transaction: Transaction, scope: Scope, *, with_payloads: bool = False

@@ -15,7 +15,7 @@ from coordinator.api.params import Params
 from coordinator.api.routes import Route, Rule
 from coordinator.api.views import Json, rfc3339
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest, Conflict, Forbidden, IdTaken, NotFound
+from coordinator.errors import BadRequest, Conflict, Forbidden, IdTaken
 from coordinator.scope import Scope
 from coordinator.storage import encoding, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
@@ -233,9 +233,7 @@ class WorkflowActions:
         operator = Operator(request.caller, reason, params.flag("dry_run"), params.text("if_stage"))
         if not (reason or operator.is_dry_run):
             raise BadRequest("a reason is required: it is recorded in the timeline")
-        transaction = await self._coordinator.get(gid)
-        if transaction is None:
-            raise NotFound(f"there is no transaction {gid}")
+        transaction = await self._coordinator.existing(gid)
         effects = await act(Actions(self._coordinator.workflows, transaction, operator))
         if operator.is_dry_run:
             return answer({"gid": gid, "effects": effects})
