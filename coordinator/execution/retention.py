@@ -28,7 +28,6 @@ from coordinator.storage.journals import Parents
 from coordinator.storage.kv import Item, KVUnavailable, Write, prefix_end
 from coordinator.storage.records import Stored
 from coordinator.storage.tombstones import SEGMENTS_BATCH
-from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
 
@@ -80,10 +79,7 @@ class _Retention:
         is_full_scan = loop.time() >= self._full_scan_at
         since = 0 if is_full_scan else max(self._scanned_until - SCAN_OVERLAP_MS, 0)
         self._scan_time_s = 0.0
-        for status in Status:
-            if not status.is_final:
-                continue
-            index = keys.status_prefix(status)
+        for index in keys.FINISHED:
             first, end = index + keys.age(cutoff_ms), index + keys.age(since) + "~"
             async for items in self._read(first, end, REMOVAL_BATCH):
                 await self._remove([item for item in items if not cutoff_ms <= int(item.value) <= future])
@@ -178,7 +174,7 @@ async def watch_removals(deps: Dependencies, membership: Membership, retention_s
 async def _is_overdue(deps: Dependencies, retention_ms: int, grace_ms: int) -> bool:
     """Return whether a transaction should have been removed, or an id forgotten, `grace_ms` ago."""
     cutoff_ms = max(deps.unix_ms() - retention_ms - grace_ms, 0)
-    for index in (keys.status_prefix(status) for status in Status if status.is_final):
+    for index in keys.FINISHED:
         entries = await deps.kv.range(index + keys.age(cutoff_ms), prefix_end(index), limit=BATCH)
         if any(int(entry.value) <= cutoff_ms for entry in entries):
             return True

@@ -28,7 +28,6 @@ from coordinator.storage import encoding, keys, packing, records
 from coordinator.storage.journals import Parents
 from coordinator.storage.kv import DeleteRange, Item, KVUnavailable, prefix_end
 from coordinator.storage.tombstones import SEGMENTS_BATCH
-from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +70,7 @@ class Trimmer:
     async def _trim_finished(self) -> int:
         """Trim the transactions whose retention period has ended. Return their count."""
         newest, count = keys.age(max(self._deps.unix_ms() - self._retention_s * 1000, 0)), 0
-        for index in (keys.status_prefix(status) for status in Status if status.is_final):
+        for index in keys.FINISHED:
             async for entries in self._read(index + newest, prefix_end(index)):
                 parents = Parents(self._kv)
                 ranges = [await self._trimmable_range(keys.gid_of(each.key), parents) for each in entries]

@@ -37,9 +37,8 @@ async def prepare(kv: KV, format_revision: int) -> None:
     """Record the remaining actions of all running sagas as lost, and put all workflows on hold. This is
     idempotent, and has no effect once the `format` key's revision changes, which happens on resume."""
     still_paused = Write({keys.FORMAT: format_revision})
-    for status in (Status.PREPARED, Status.SUBMITTED, Status.ABORTING):
-        first = keys.status_prefix(status)
-        end = prefix_end(first)
+    for index in keys.UNFINISHED:
+        first, end = index, prefix_end(index)
         while items := await kv.range(first, end, limit=BATCH):
             await asyncio.gather(*(_prepare(kv, keys.gid_of(item.key), still_paused) for item in items))
             first = items[-1].key + "\0"

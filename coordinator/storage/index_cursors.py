@@ -14,7 +14,6 @@ from typing import Final, Protocol
 
 from coordinator.storage import keys
 from coordinator.storage.kv import KV, Change, Item, prefix_end
-from coordinator.transaction import Status
 
 PAGE_KEYS: Final = 64
 FILTERED_KEYS: Final = 512
@@ -23,8 +22,6 @@ TIME_SLICE_S: Final = 0.002
 """After running this long, a search sleeps for as long as it ran."""
 SLEEP_S_MAX: Final = 0.02
 """The longest such sleep. A time slice that took longer was spent waiting, not working."""
-
-UNFINISHED_INDEXES: Final = tuple(keys.status_prefix(status) for status in Status if not status.is_final)
 
 
 class RangeReader(Protocol):
@@ -157,14 +154,12 @@ class UnfinishedIndex:
 
     async def load(self) -> None:
         """Reload the indexes from the store. `receive` then keeps them up to date."""
-        items = [
-            item for index in UNFINISHED_INDEXES for item in await self._kv.range(index, prefix_end(index))
-        ]
+        items = [item for index in keys.UNFINISHED for item in await self._kv.range(index, prefix_end(index))]
         self._keys = sorted((item.key for item in items), reverse=True)
 
     def receive(self, change: Change) -> None:
         key, value, _ = change
-        if not key.startswith(UNFINISHED_INDEXES):
+        if not key.startswith(keys.UNFINISHED):
             return
         known = self._keys
         index = bisect_left(known, True, key=key.__ge__)

@@ -193,10 +193,11 @@ def model_entry(transaction: Transaction) -> str:
     return model_prefix(transaction.model) + position(transaction)
 
 
-PENDING: Final = (*(status_prefix(status) for status in Status if not status.is_final), LATE)
+UNFINISHED: Final = tuple(status_prefix(status) for status in Status if not status.is_final)
+FINISHED: Final = tuple(status_prefix(status) for status in Status if status.is_final)
+PENDING: Final = (*UNFINISHED, LATE)
 """The indexes of all pending work. Their values say when it is due, by the coordinator's clock."""
-_FINISHED: Final = tuple(status_prefix(status) for status in Status if status.is_final)
-SEARCH_INDEXES: Final = (*_FINISHED, MODEL, TAG, FORGET, REMOVED, IDS)
+SEARCH_INDEXES: Final = (*FINISHED, MODEL, TAG, FORGET, REMOVED, IDS)
 """The indexes that only serve searches and removal, and the tombstones. Nodes need not follow them."""
 
 

@@ -20,7 +20,7 @@ from coordinator.models import MODELS
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import keys, records, service_index
 from coordinator.storage.id_search import ids_with_prefix
-from coordinator.storage.index_cursors import UNFINISHED_INDEXES, IntersectionCursor, RangeReader, UnionCursor
+from coordinator.storage.index_cursors import IntersectionCursor, RangeReader, UnionCursor
 from coordinator.storage.kv import KV
 from coordinator.storage.workflows import RunState, call_of
 from coordinator.transaction import ShownStatus, Status, Transaction
@@ -87,14 +87,14 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     """Return the matching transactions from the local copy. Unreadable transactions are omitted, unless the
     query names them.
 
-    `unfinished` provides the indexes in `UNFINISHED_INDEXES`. If the query has a `state`, it must contain
+    `unfinished` provides the indexes in `keys.UNFINISHED`. If the query has a `state`, it must contain
     only the workflows in that state.
     """
 
     def source(indexes: Sequence[str]) -> RangeReader:
         if keys.ATTENTION in indexes:
             return attention
-        return unfinished if {*indexes} <= {*UNFINISHED_INDEXES} else kv
+        return unfinished if {*indexes} <= {*keys.UNFINISHED} else kv
 
     until = query.until_unix_ms or keys.NEWEST_MS
     if query.stuck_s:
@@ -214,7 +214,7 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
     elif query.status is not None:
         yield (keys.status_prefix(query.status),)
     if query.state or (query.stuck_s and query.status is None):
-        yield UNFINISHED_INDEXES
+        yield keys.UNFINISHED
 
 
 def _sole_service(query: Query) -> str:

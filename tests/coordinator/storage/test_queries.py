@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from coordinator.attention.detection import Attention
 from coordinator.scope import Scope
 from coordinator.storage import keys, queries
-from coordinator.storage.index_cursors import UNFINISHED_INDEXES, UnfinishedIndex
+from coordinator.storage.index_cursors import UnfinishedIndex
 from coordinator.storage.kv import Write
 from coordinator.storage.queries import Page, Query, find
 from coordinator.transaction import Status, Transaction
@@ -183,7 +183,7 @@ def test_unfinished_transactions_are_known_without_the_store():
         kv.disk.write(Write(puts={put: b"1"}, deletes=[gone]))
         if step == 300:
             run_virtually(unfinished.load())
-        index = random.choice(UNFINISHED_INDEXES)
+        index = random.choice(keys.UNFINISHED)
         start, end = sorted(f"{index}{random.randrange(22):02}" for _ in range(2))
         options = {"limit": random.choice([0, 3]), "backwards": random.random() < 0.5}
         expected = run_virtually(kv.range(start, end, **options))
