@@ -27,6 +27,7 @@ from coordinator.transaction import Result
 from quorumlog._protocol.answers import UNCLEAR_ADVICE
 from quorumlog._protocol.redaction import redact, secrets_of
 from quorumlog._protocol.signing import Keys
+from quorumlog._text.printable import one_line
 
 ROTATIONS_MAX: Final = 4096
 """Bounds the round-robin state, since clients choose service names. At this size, the state is cleared."""
@@ -133,7 +134,7 @@ class Participants:
             result, detail = Result.FORBIDDEN, str(error)
         if detail:
             # A response may quote the request. Redact before truncating, which could split a credential.
-            detail = _one_line(redact(detail, secrets_of(request.headers, [request.url])))
+            detail = _short_line(redact(detail, secrets_of(request.headers, [request.url])))
         duration_ms = round((self._now() - began) * 1000)
         return Answer(
             result, status, detail, duration_ms, body, was_sent, retry_after_s, "", was_stale, is_unclear
@@ -239,8 +240,7 @@ def _retry_after_s(reply: Reply) -> float:
     return parse_retry_after(text, date)
 
 
-def _one_line(text: str) -> str:
+def _short_line(text: str) -> str:
     """Return a short line without control characters."""
-    line = "".join(c if c.isprintable() else " " for c in text[: 4 * DETAIL_CHARACTERS_MAX])
-    line = " ".join(line.split())
+    line = one_line(text[: 4 * DETAIL_CHARACTERS_MAX])
     return line if len(line) <= DETAIL_CHARACTERS_MAX else line[: DETAIL_CHARACTERS_MAX - 3] + "..."

@@ -48,3 +48,13 @@ def _escape(match: re.Match[str]) -> str:
     if 0xDC80 <= code <= 0xDCFF:  # a byte that is not UTF-8, in a file name or an argument
         return f"\\x{code - 0xDC00:02x}"
     return match[0].encode("unicode_escape").decode()
+
+
+def blanked(text: str) -> str:
+    """Return `text` with a space in place of each unprintable character."""
+    return "".join(char if char.isprintable() else " " for char in text)
+
+
+def one_line(text: str) -> str:
+    """Return the printable words of `text`, separated by single spaces."""
+    return " ".join(blanked(text).split())

@@ -18,7 +18,8 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
-from .report import Report, printable
+from .._text.printable import one_line
+from .report import Report
 from .verdicts import CheckFailed, Job, Verdict
 
 TIMEOUT_S: Final = 10.0
@@ -82,7 +83,7 @@ def main(arguments: Sequence[str], program: str) -> int:
     elif report.checked or not report.error:
         sys.stdout.write(report.as_text())
     if report.error:
-        sys.stderr.write(f"{program}: {printable(report.error)}\n")
+        sys.stderr.write(f"{program}: {one_line(report.error)}\n")
     if report.counts["would_halt"] or (args.strict and report.counts["at_risk"]):
         return 1
     return 2 if is_usage_error else 3 if report.error or report.counts["unchecked"] else 0

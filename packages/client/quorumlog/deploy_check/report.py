@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from .._protocol.holds import DIFFERS
+from .._text.printable import one_line
 from .._text.progress import ProgressLine
 from .verdicts import Kind, Verdict
 
@@ -68,7 +69,7 @@ class Report:
 
     def _progress_text(self) -> str:
         done = self.counts.total()
-        return f"replaying {printable(self.service)}: {done:,} of {max(done, self._expected):,} workflows"
+        return f"replaying {one_line(self.service)}: {done:,} of {max(done, self._expected):,} workflows"
 
     def end_progress(self) -> None:
         self._progress.clear()
@@ -106,22 +107,17 @@ class Report:
             location = verdict.file and f"{_relative(verdict.file)}:{verdict.line}"
             examples = " ".join(ids[:EXAMPLES_MAX]) + " ..." * (len(ids) > EXAMPLES_MAX)
             cells = _LABELS[verdict.kind], f"{len(ids):,}", function, location, examples
-            rows.append([printable(cell) or "-" for cell in cells])
+            rows.append([one_line(cell) or "-" for cell in cells])
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
         for index, group in enumerate(groups, 1):
-            lines[index] += "\n" + _indented(printable(group.verdict.cause))
+            lines[index] += "\n" + _indented(one_line(group.verdict.cause))
         counts = ", ".join(
             f"{self.counts[kind]:,} {text}" for kind, text in _LABELS.items() if self.counts[kind]
         )
-        summary = f"{printable(self.service)}: {counts or 'no open workflows'}"
+        summary = f"{one_line(self.service)}: {counts or 'no open workflows'}"
         summary += ", before the check was cut short" * bool(self.error)
         return "\n".join([*lines, "", summary] if groups else [summary]) + "\n"
-
-
-def printable(text: str) -> str:
-    """Return `text` as one line, with unprintable characters replaced by spaces."""
-    return " ".join("".join(char if char.isprintable() else " " for char in text).split())
 
 
 def _without_values(cause: str, gid: str) -> str:

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
 
 from .._standard_error import queue_standard_error
+from .._text.printable import blanked, one_line
 from ..databases import Database, InvalidUsage, Source, transact, use
 from ..databases.outages import is_setup_error
 from ..databases.scopes import close_connections
@@ -180,16 +181,8 @@ def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _print_error(command: str, text: str, exit_status: int) -> int:
-    sys.stderr.write(f"{command}: {_one_line(text)}\n")
+    sys.stderr.write(f"{command}: {one_line(text)}\n")
     return exit_status
-
-
-def _one_line(text: str) -> str:
-    return " ".join(_printable(text).split())
-
-
-def _printable(text: str) -> str:
-    return "".join(char if char.isprintable() else " " for char in text)
 
 
 def _relay(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
@@ -269,12 +262,12 @@ def _table(messages: Sequence[MessageInfo], payloads: Mapping[int, str]) -> str:
     for message in messages:
         reason = ": ".join(filter(None, (message.cause, message.reason)))
         cells = (message.id, message.key, message.state, str(message.attempts), reason)
-        rows.append([_one_line(cell) or "-" for cell in cells])
+        rows.append([one_line(cell) or "-" for cell in cells])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() + "\n" for row in rows]
     for index, message in enumerate(messages, 1):
         if message.number in payloads:
-            lines[index] += f"  {_printable(payloads[message.number])}\n"
+            lines[index] += f"  {blanked(payloads[message.number])}\n"
     return "".join(lines)
 
 

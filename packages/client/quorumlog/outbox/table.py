@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, overload
 
 from .._protocol.redaction import redact_url
 from .._protocol.trace_context import TraceContext, read_trace
+from .._text.printable import blanked
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
 from ..databases.scopes import request_scope
@@ -296,7 +297,7 @@ def display_url(url: str, check_back: str) -> str:
 
 def printable(reason: str) -> str:
     """Truncate and clean a reason, so that any database can store it and any terminal can show it."""
-    return "".join(char if char.isprintable() else " " for char in reason[:REASON_CHARACTERS_MAX])
+    return blanked(reason[:REASON_CHARACTERS_MAX])
 
 
 def to_ascii(reason: str) -> str:
