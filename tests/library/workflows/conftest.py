@@ -2,7 +2,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorumlog import Workflows, advice
+from quorumlog import Workflows
+from quorumlog.values import codec
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.serving import coordinator_in_thread
 from tests.library.workflows.world import SUSPEND_AFTER_S, World
@@ -10,7 +11,7 @@ from tests.library.workflows.world import SUSPEND_AFTER_S, World
 
 @pytest.fixture(autouse=True)
 def no_earlier_warnings() -> None:
-    advice._warned.clear()
+    codec._warn_once.cache_clear()
 
 
 @pytest.fixture

@@ -8,12 +8,11 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
-from functools import reduce
+from functools import lru_cache, reduce
 from itertools import product
 from operator import getitem
 from typing import TYPE_CHECKING, Any, Final, overload
 
-from ..advice import warn_once
 from .adapters import adapter_for, checker_for, computed_fields, is_converted, name_of, overrides
 from .equality import Difference, differences, find_difference
 from .errors import InvalidValue, NotStorable
@@ -222,7 +221,12 @@ def _warn_if_rejected(plain: Any, kind: type) -> None:
         _convert(plain, kind, by_name=True)
     except InvalidValue:
         if computed_fields(adapter_for(kind)):
-            warn_once(logger, (kind.__module__, kind.__qualname__), _COMPUTED, kind.__qualname__)
+            _warn_once(kind.__module__, kind.__qualname__)
+
+
+@lru_cache(maxsize=10_000)
+def _warn_once(module: str, name: str) -> None:
+    logger.warning(_COMPUTED, name)
 
 
 def _round_trip_changes(model: Any, plain: Any) -> list[Difference]:
