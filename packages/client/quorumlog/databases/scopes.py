@@ -54,8 +54,7 @@ def _connections() -> list[Any]:
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     if connections is None or not sys.modules["django.conf"].settings.configured:
         return []
-    options = {"initialized_only": True} if sys.modules["django"].VERSION >= (4, 1) else {}
-    return [connection for connection in connections.all(**options) if not connection.allow_thread_sharing]
+    return [each for each in connections.all(initialized_only=True) if not each.allow_thread_sharing]
 
 
 # --- Flask --------------------------------------------------------------------------------------------------

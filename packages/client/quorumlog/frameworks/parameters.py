@@ -15,7 +15,7 @@ from decimal import Decimal
 from enum import Enum
 from inspect import Parameter
 from pathlib import PurePath
-from types import NoneType, UnionType
+from types import NoneType
 from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin
 from uuid import UUID
 
@@ -128,7 +128,7 @@ def is_scalar(annotation: Any) -> bool:
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
         return is_scalar(arguments[0])
-    if origin in (Union, UnionType):
+    if origin is Union:
         return all(map(is_scalar, arguments))
     if hasattr(annotation, "__supertype__"):  # a NewType
         return is_scalar(annotation.__supertype__)

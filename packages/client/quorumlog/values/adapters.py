@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import abc
 from contextlib import suppress
 from functools import lru_cache
-from types import NoneType, UnionType
+from types import NoneType
 from typing import (
     TYPE_CHECKING,
     Annotated,
@@ -92,8 +92,7 @@ def _for_pydantic(annotation: Any) -> Any:
     new = tuple(_for_pydantic(part) for part in parts)
     if new == parts:
         return annotation
-    generic: Any = Union if origin is UnionType else origin
-    return generic[new if len(new) > 1 else new[0]]
+    return origin[new if len(new) > 1 else new[0]]
 
 
 def overrides(kind: type, method: str) -> bool:
@@ -121,7 +120,7 @@ def _is_json(annotation: Any, enclosing: tuple[Any, ...]) -> bool:
     elif hasattr(annotation, "__required_keys__"):  # a TypedDict
         with suppress(*_UNDEFINED):
             parts = tuple(get_type_hints(annotation).values())
-    elif origin not in (*_JSON_CONTAINERS, Union, UnionType):
+    elif origin not in (*_JSON_CONTAINERS, Union):
         return False
     return all(_is_json(part, (*enclosing, annotation)) for part in parts)
 
