@@ -37,7 +37,7 @@ from quorumlog._protocol.commands import (
     read_tags,
 )
 from quorumlog._protocol.limits import EVENT_NAME_CHARACTERS_MAX, REASON_CHARACTERS_MAX
-from quorumlog._protocol.payload_digests import FORMAT, read_digests
+from quorumlog._protocol.payload_digests import read_digests, read_given
 from quorumlog._protocol.trace_context import read_trace
 from quorumlog._text.files import decoded
 
@@ -157,9 +157,7 @@ def read_start(body: Fields, service: str) -> Start:
     new = workflows.new(bodies.read_gid(body), service, run.function, arguments)
     new.tags = tuple(dict.fromkeys((*new.tags, *read_tags(body))))  # its function stays first
     new.payload_digest, new.payload_times = read_digests(body, new.gid, [(run.function, arguments)])
-    new.canonical_payload_digest = body.text(starts.CANONICAL_DIGEST)
-    if new.canonical_payload_digest and not FORMAT.fullmatch(new.canonical_payload_digest):
-        raise BadRequest(f"{starts.CANONICAL_DIGEST} must be eight hexadecimal digits")
+    new.canonical_payload_digest = read_given(body, starts.CANONICAL_DIGEST)
     new.canonical_digest = _digest(service, run.function, body.text(starts.CANONICAL_HASH))
     new.fingerprint_hash = fingerprints.read_hash(body)
     return Start(new, run, _digest(service, run.function, body.text("fingerprint")))
