@@ -18,7 +18,6 @@ from typing import Any
 import psutil
 
 from quorumlog_cli.bench.histogram import Histogram
-from quorumlog_cli.cluster.temporary import usable_cpus
 from quorumlog_server.source_tree import SOURCE_TREE
 from raft import sync_file
 
@@ -44,7 +43,7 @@ class Conditions:
             "elapsed_s": round(time.monotonic() - self._started_s, 1),
             "kernel": f"{platform.system()} {platform.release()} {platform.machine()}",
             "cpu": _cpu_model(),
-            "cores": usable_cpus(),
+            "cores": os.process_cpu_count(),
             "memory_mib": psutil.virtual_memory().total // (1 << 20),
             "load_before": [round(value, 2) for value in self._load_before],
             "load_after": [round(value, 2) for value in os.getloadavg()],

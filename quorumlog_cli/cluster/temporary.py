@@ -22,11 +22,6 @@ from quorumlog_server.environment import ENV_PREFIX, without_etcd_variables
 POLL_S: Final = 0.02
 
 
-def usable_cpus() -> int:
-    """Return the number of CPUs that the nodes share with this process."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
 def clean_environment() -> dict[str, str]:
     """Return this process's environment without the user's cluster settings or any shadowing paths."""
     environ = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}

@@ -6,6 +6,7 @@ outlive the demo: the kernel kills them if this process dies.
 
 import asyncio
 import contextlib
+import os
 import platform
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -19,7 +20,7 @@ from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.cluster.node import ClusterError, Node
-from quorumlog_cli.cluster.temporary import usable_cpus, wait_until
+from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.clients import KEYS, Clients, is_reported_applied
 from quorumlog_cli.demo.record import Absence, Cut, Moment, Recording, Section, Table
 from quorumlog_cli.demo.screen import Screen
@@ -136,7 +137,7 @@ def conditions() -> str:
     date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     return (
         f"{date}; Python {platform.python_version()}, {platform.system()} {platform.release()}, "
-        f"{usable_cpus()} CPU(s); all nodes and clients share them."
+        f"{os.process_cpu_count()} CPU(s); all nodes and clients share them."
     )
 
 
