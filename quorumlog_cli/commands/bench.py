@@ -2,13 +2,12 @@
 
 import argparse
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from quorumlog_cli.cluster.numbering import SIZE_MAX
-from quorumlog_cli.console.arguments import add_command, count, duration_s
+from quorumlog_cli.console.arguments import add_command, duration_s, int_in_range
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.output import Output
 from quorumlog_server.faults.client import delay_ms
@@ -72,7 +71,7 @@ def add_arguments(subparsers: Any) -> None:
     )
     parser.add_argument(
         "--rounds",
-        type=_int_in_range(1, ROUNDS_MAX),
+        type=int_in_range(1, ROUNDS_MAX),
         metavar="N",
         help="how often each row is measured; comparisons need 3 (default: 4, or 8 with several clusters)",
     )
@@ -92,7 +91,7 @@ def add_arguments(subparsers: Any) -> None:
     )
     parser.add_argument(
         "--value-bytes",
-        type=_int_in_range(0, VALUE_BYTES_MAX),
+        type=int_in_range(0, VALUE_BYTES_MAX),
         default=256,
         metavar="N",
         help=f"size of the values of puts and gets, up to {VALUE_BYTES_MAX} (default: 256)",
@@ -168,22 +167,12 @@ def run_bench(args: argparse.Namespace) -> int:
     return run(settings, args.directory, args.chart, Output(args.output or "table", is_hex=False))
 
 
-def _int_in_range(low: int, high: int) -> Callable[[str], int]:
-    def parse(text: str) -> int:
-        with suppress(argparse.ArgumentTypeError):
-            if low <= (number := count(text)) <= high:
-                return number
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from {low} to {high}")
-
-    return parse
-
-
 def _parse_levels(text: str) -> list[int]:
-    return [_int_in_range(1, IN_FLIGHT_MAX)(word.strip()) for word in text.split(",")]
+    return [int_in_range(1, IN_FLIGHT_MAX)(word.strip()) for word in text.split(",")]
 
 
 def _parse_sizes(text: str) -> list[int]:
-    sizes = [_int_in_range(1, SIZE_MAX)(word.strip()) for word in text.split(",")]
+    sizes = [int_in_range(1, SIZE_MAX)(word.strip()) for word in text.split(",")]
     if len(set(sizes)) < len(sizes):
         raise argparse.ArgumentTypeError(f"{text!r} has the same size twice")
     return sizes

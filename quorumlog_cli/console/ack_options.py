@@ -7,9 +7,8 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
-from quorumlog._text.words import plain
 from quorumlog_cli.console import output as out
-from quorumlog_cli.console.arguments import duration_s, word
+from quorumlog_cli.console.arguments import duration_s, int_in_range, word
 from quorumlog_cli.console.exits import UsageError, complain
 from quorumlog_cli.console.output import Output, OutputError
 
@@ -21,12 +20,8 @@ REPLICAS_MAX: Final = 255
 """raft.internal.ACK_REPLICAS_MAX, copied so that a usage error need not wait for an import."""
 
 
-def replicas(text: str) -> int:
-    """Parse a number of acknowledging members."""
-    digits = plain(text)
-    if not (digits.isascii() and digits.isdigit() and len(digits) <= 3 and int(digits) <= REPLICAS_MAX):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from 0 to {REPLICAS_MAX}")
-    return int(digits)
+replicas: Final = int_in_range(0, REPLICAS_MAX)
+"""Parses a number of acknowledging members."""
 
 
 def add_ack_options(parser: argparse.ArgumentParser) -> None:

@@ -363,6 +363,18 @@ def count(text: str) -> int:
     return int(digits)
 
 
+def int_in_range(low: int, high: int) -> Callable[[str], int]:
+    """Return a parser of the integers from `low` to `high`."""
+
+    def parse(text: str) -> int:
+        with suppress(argparse.ArgumentTypeError):
+            if low <= (number := count(text)) <= high:
+                return number
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from {low} to {high}")
+
+    return parse
+
+
 def whole_seconds(text: str) -> int:
     """Parse "10", "10s" or "2m" to a whole number of seconds."""
     if plain(text).isdigit():
