@@ -7,6 +7,7 @@ import os
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, BinaryIO
 
+from quorumlog_cli.console.arguments import reading
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.progress import Progress
 
@@ -18,17 +19,14 @@ def open_backup(path: str) -> BinaryIO:
     """Open a backup, or an etcd snapshot. Raises UsageError."""
     from kvstore.snapshots.formats import is_from_etcd
 
-    try:
-        with ExitStack() as on_error:
-            file = on_error.enter_context(open(path, "rb"))
-            if not file.seekable():
-                raise UsageError(f"{path} is a pipe or a terminal: save the snapshot to a file first")
-            if is_from_etcd(file) and _is_locked(file):
-                raise UsageError(f"etcd is using {path}: stop it, or use `etcdctl snapshot save`")
-            on_error.pop_all()
-            return file
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
+    with reading(path), ExitStack() as on_error:
+        file = on_error.enter_context(open(path, "rb"))
+        if not file.seekable():
+            raise UsageError(f"{path} is a pipe or a terminal: save the snapshot to a file first")
+        if is_from_etcd(file) and _is_locked(file):
+            raise UsageError(f"etcd is using {path}: stop it, or use `etcdctl snapshot save`")
+        on_error.pop_all()
+        return file
 
 
 def _is_locked(file: BinaryIO) -> bool:
@@ -42,11 +40,8 @@ def _is_locked(file: BinaryIO) -> bool:
 
 def check_backup(path: str, *, skip_hash_check: bool = False) -> tuple[SnapshotSummary, int]:
     """Verify a whole backup. Return its summary and the number of live keys. Raises UsageError."""
-    with open_backup(path) as file:
-        try:
-            return verify_backup(file, path, skip_hash_check=skip_hash_check)
-        except OSError as error:
-            raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
+    with open_backup(path) as file, reading(path):
+        return verify_backup(file, path, skip_hash_check=skip_hash_check)
 
 
 def verify_backup(file: BinaryIO, name: str, *, skip_hash_check: bool = False) -> tuple[SnapshotSummary, int]:

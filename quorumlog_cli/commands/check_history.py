@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from quorumlog_cli.console.arguments import add_command, count, read_input
+from quorumlog_cli.console.arguments import add_command, count, input_name, open_input, read_input
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.output_file import is_in_directory, is_same_file, write_atomically
@@ -138,8 +137,9 @@ def _check_html_path(args: argparse.Namespace) -> None:
         raise UsageError("--html needs a file: standard output is for the verdict")
     for path in (args.file, *args.final):
         if is_same_file(args.html, 0 if path == "-" else path):
-            name = "standard input" if path == "-" else path
-            raise UsageError(f"--html {args.html} would overwrite {name}, the input of this check")
+            raise UsageError(
+                f"--html {args.html} would overwrite {input_name(path)}, the input of this check"
+            )
     for path in args.log:
         if is_in_directory(args.html, path):
             raise UsageError(f"--html {args.html} is in the data directory {path}: write it elsewhere")
@@ -152,16 +152,10 @@ def _read_history(path: str, progress: Progress) -> History:
         progress.update(f"reading: {lines} lines")
 
     try:
-        if path == "-":
-            if sys.stdin is None:
-                raise UsageError("standard input is closed")
-            return read_history(sys.stdin.buffer, "standard input", progress=on_progress)
-        with open(path, "rb") as file:
-            return read_history(file, path, progress=on_progress)
+        with open_input(path) as file:
+            return read_history(file, input_name(path), progress=on_progress)
     except HistoryUnreadable as error:
         raise UsageError(str(error)) from None
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
 
 
 def _load_evidence(args: argparse.Namespace, progress: Progress) -> Evidence:

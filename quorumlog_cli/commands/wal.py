@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from quorumlog_cli.console.arguments import add_command, add_group, count
+from quorumlog_cli.console.arguments import add_command, add_group, count, reading
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally
@@ -94,14 +94,12 @@ def run_inspect(args: argparse.Namespace) -> Exit:
 
     inspection = inspect(args.dir)
     entries = inspection.entries_with_data(args.first, args.last)
-    try:
+    with reading(args.dir):
         shown = [
             (entry, describe(LogEntry(entry.index, entry.term, entry.kind, data)).text)
             for entry, data in islice(entries, args.limit)
         ]
         is_truncated = next(entries, None) is not None
-    except OSError as error:
-        raise UsageError(f"cannot read {args.dir}: {error.strerror or error}") from None
 
     def show(output: Output) -> None:
         if output.is_json:
@@ -148,10 +146,8 @@ def inspect(path: str) -> Inspection:
     from raft import inspect_directory
 
     path = os.path.abspath(path)
-    try:
+    with reading(path):
         names = set(os.listdir(path))
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
     if not names & {"identity.json", "log"}:
         hint = f" (perhaps {os.path.dirname(path)} is)" if "high-water" in names else ""
         raise UsageError(f"{path} is not a data directory: it has neither identity.json nor log{hint}")

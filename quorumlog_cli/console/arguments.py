@@ -431,14 +431,21 @@ def read_input(path: str | None) -> bytes:
 @contextmanager
 def open_input(path: str | None) -> Iterator[BinaryIO]:
     """Open a file, or standard input if `path` is None or "-". An OSError becomes a UsageError."""
-    try:
+    with reading(input_name(path)):
         if path is None or path == "-":
             yield _standard_input()
         else:
             with open(path, "rb") as file:
                 yield file
+
+
+@contextmanager
+def reading(name: str) -> Iterator[None]:
+    """Turn an OSError into a UsageError, which says that `name` cannot be read."""
+    try:
+        yield
     except OSError as error:
-        raise UsageError(f"cannot read {input_name(path)}: {error.strerror or error}") from None
+        raise UsageError(f"cannot read {name}: {error.strerror or error}") from None
 
 
 def input_name(path: str | None) -> str:
