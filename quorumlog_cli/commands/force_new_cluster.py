@@ -11,7 +11,6 @@ from quorumlog_cli.commands.status import size_text
 from quorumlog_cli.console.arguments import add_command, count
 from quorumlog_cli.console.confirmation import check_confirmation, confirm, report_declined
 from quorumlog_cli.console.exits import Exit, UsageError, complain
-from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally
 
 if TYPE_CHECKING:
@@ -82,14 +81,7 @@ def run_force(args: argparse.Namespace) -> Exit:
     if result is None:
         return report_declined(args)
     fields, lines = result
-
-    def show(output: Output) -> None:
-        if output.is_json:
-            output.json(fields)
-        else:
-            output.text_lines(lines)
-
-    return print_locally(args, show)
+    return print_locally(args, lambda output: output.result(*lines, json=fields))
 
 
 def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:

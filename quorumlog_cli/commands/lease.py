@@ -96,10 +96,7 @@ async def run_revoke(args: argparse.Namespace, client: Client, output: Output) -
 @with_client(is_write=False)
 async def run_list(args: argparse.Namespace, client: Client, output: Output) -> None:
     leases = [f"{lease:x}" for lease in await client.lease_list()]
-    if output.is_json:
-        output.json({"leases": leases})
-    else:
-        output.text_lines(leases)
+    output.result(*leases, json={"leases": leases})
 
 
 def _report_missing(args: argparse.Namespace) -> Exit:

@@ -267,17 +267,9 @@ def _save_from_data_dir(args: argparse.Namespace) -> Exit:
             complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
             return Exit.AFTERWARDS
     replayed, losses = stopped.member.replayed, stopped.member.losses
-
-    def show(output: Output) -> None:
-        if output.is_json:
-            lost = _losses_json(losses) if args.salvage else {}
-            output.json({"file": path, **_summary_json(summary, None), **replayed_json(replayed), **lost})
-            return
-        _print_saved(output, path, summary)
-        output.line(replayed_text(replayed))
-        output.text_lines(_losses_text(losses) if args.salvage else ())
-
-    return print_locally(args, show)
+    notes = [replayed_text(replayed), *(_losses_text(losses) if args.salvage else ())]
+    fields = replayed_json(replayed) | (_losses_json(losses) if args.salvage else {})
+    return print_locally(args, lambda output: _print_saved(output, path, summary, *notes, **fields))
 
 
 def _save_from_archive(args: argparse.Namespace) -> Exit:
@@ -297,21 +289,14 @@ def _save_from_archive(args: argparse.Namespace) -> Exit:
             complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
             return Exit.AFTERWARDS
     _warn(args, saved.warnings)
-
-    def show(output: Output) -> None:
-        header = summary.header
-        if output.is_json:
-            fields = {"archive": saved.archive, "has_later_writes": saved.has_later_writes}
-            output.json({"file": path, **_summary_json(summary, None), **fields})
-            return
-        _print_saved(output, path, summary)
-        if args.revision is None:
-            later = f", and later writes up to revision {header.revision}" if saved.has_later_writes else ""
-            output.line(f"it has the state of {snapshot_archive.time_text(header.time_ms)}{later}")
-        if saved.is_one_of_several:
-            output.line(f"it is from archive {saved.archive}, of cluster {header.cluster_id:x}")
-
-    return print_locally(args, show)
+    header, notes = summary.header, []
+    if args.revision is None:
+        later = f", and later writes up to revision {header.revision}" if saved.has_later_writes else ""
+        notes.append(f"it has the state of {snapshot_archive.time_text(header.time_ms)}{later}")
+    if saved.is_one_of_several:
+        notes.append(f"it is from archive {saved.archive}, of cluster {header.cluster_id:x}")
+    fields = {"archive": saved.archive, "has_later_writes": saved.has_later_writes}
+    return print_locally(args, lambda output: _print_saved(output, path, summary, *notes, **fields))
 
 
 def _salvage_hint(args: argparse.Namespace, error: Exception) -> str:
@@ -378,14 +363,13 @@ _SAVE_ATTEMPTS: Final = 3
 _ETCD: Final = "only quorumlog supports this; for etcd use `etcdctl snapshot save`"
 
 
-def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
-    if output.is_json:
-        output.json({"file": path, **_summary_json(summary, None)})
-    else:
-        output.line(
-            f"{path}: revision {summary.header.revision}, {summary.records} records, "
-            f"{summary.size_bytes} bytes, SHA-256 {summary.digest.hex()}"
-        )
+def _print_saved(output: Output, path: str, summary: SnapshotSummary, *notes: str, **fields: Any) -> None:
+    """Print what was saved, followed by `notes` in text, or by `fields` in JSON."""
+    text = (
+        f"{path}: revision {summary.header.revision}, {summary.records} records, "
+        f"{summary.size_bytes} bytes, SHA-256 {summary.digest.hex()}"
+    )
+    output.result(text, *notes, json={"file": path, **_summary_json(summary, None), **fields})
 
 
 async def _receive(client: Client, part: PartFile) -> SnapshotSummary:
@@ -678,15 +662,8 @@ def run_export(args: argparse.Namespace) -> Exit:
             complain(f"quorumlog {args.command}", f"{path} was not written: {error.strerror or error}")
             return Exit.AFTERWARDS
     _warn(args, exported.warnings)
-
-    def show(output: Output) -> None:
-        revision, compact_revision, size, digest, _ = exported
-        if output.is_json:
-            fields = {"revision": revision, "compact_revision": max(compact_revision, 0), "size": size}
-            output.json({"file": path, **fields, "sha256": digest.hex()})
-        else:
-            output.line(
-                f"{path}: a snapshot for etcd, revision {revision}, {size} bytes, SHA-256 {digest.hex()}"
-            )
-
-    return print_locally(args, show)
+    revision, compact_revision, size, digest, _ = exported
+    text = f"{path}: a snapshot for etcd, revision {revision}, {size} bytes, SHA-256 {digest.hex()}"
+    fields = {"revision": revision, "compact_revision": max(compact_revision, 0), "size": size}
+    document = {"file": path, **fields, "sha256": digest.hex()}
+    return print_locally(args, lambda output: output.result(text, json=document))

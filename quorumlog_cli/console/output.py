@@ -102,12 +102,13 @@ class Output:
         for line in lines:
             self.line(line)
 
-    def result(self, text: str | bytes, *, json: Any) -> None:
-        """Print a result as one line of text, or as JSON."""
+    def result(self, *lines: str | bytes, json: Any) -> None:
+        """Print a result as lines of text, or as JSON."""
         if self.is_json:
             self.json(json)
         else:
-            self.line(text)
+            for line in lines:
+                self.line(line)
 
     def json(self, value: Any, *, is_list_of_keys: bool = False) -> None:
         """Print one line of JSON. Bytes in `value` become base64, or text if the format is text-json.
