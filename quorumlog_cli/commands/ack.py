@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog._text.words import plain, split_list, split_pair
@@ -495,7 +496,7 @@ def _status_json(status: AckStatus) -> dict[str, Any]:
         "commit_index": status.commit_index,
         "met": bool(_is_met_now(status)),
         "blocked_by": status.health.blocked_by if status.health else [],
-        "recovery": status.recovery and {"policy": status.recovery.policy, "report": status.recovery.report},
+        "recovery": status.recovery and asdict(status.recovery),
         "acked": status.acked,
         "members": [
             {
@@ -518,19 +519,7 @@ def _status_json(status: AckStatus) -> dict[str, Any]:
 
 
 def _settings_json(settings: AckSettings) -> dict[str, Any]:
-    return {
-        "policy": {
-            "replicas": settings.replicas,
-            "rules": [str(rule) for rule in settings.rules or ()],
-            "stage": settings.stage,
-            "counts_learners": settings.counts_learners,
-            "wait_point": settings.wait_point,
-            "wait_timeout_ms": settings.wait_timeout_ms,
-            "on_timeout": settings.on_timeout,
-            "wait_no_replica": settings.wait_no_replica,
-            "recover_hold_ms": settings.recover_hold_ms,
-        }
-    }
+    return {"policy": asdict(settings) | {"rules": [str(rule) for rule in settings.rules or ()]}}
 
 
 def _labels_text(labels: Any) -> str:
