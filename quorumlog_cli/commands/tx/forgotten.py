@@ -5,7 +5,6 @@ never mistakes a new one for a lost one. Only one page of ids is in memory at a 
 """
 
 import asyncio
-import inspect
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -13,12 +12,13 @@ from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
 
 from quorumlog._text.printable import printable
-from quorumlog.databases import Database, Source, transact, use
+from quorumlog.databases import Database, Source, transact
 from quorumlog.databases.statements import without_scans
-from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.commands.tx.orphans import query_database
+from quorumlog_cli.console.exits import complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.progress import Progress
-from quorumlog_cli.tx.client import CoordinatorClient, Json, RequestError
+from quorumlog_cli.tx.client import CoordinatorClient, Json
 
 PAGE_IDS: Final = 1_000
 """The most that the coordinator looks up in one request."""
@@ -87,17 +87,9 @@ def _pages(source: Source) -> Iterator[list[Trace]]:
         database.is_read_only = True
         return await transact(database, select)
 
-    async def read_page() -> Any:
-        result = use(source, read_only)
-        return await result if inspect.isawaitable(result) else result
-
     with asyncio.Runner() as runner:  # one loop for all pages, since a pool belongs to its loop
         while True:
-            try:
-                rows = runner.run(read_page())
-            except Exception as error:  # every driver has its own exceptions
-                text = str(error) or type(error).__name__
-                raise RequestError(f"cannot query the database: {text}", Exit.REFUSED) from None
+            rows = runner.run(query_database(source, read_only))
             yield [Trace(gid, re.split("[:@~# ]", kind)[0], *map(int, rest)) for gid, kind, *rest in rows]
             if len(rows) < PAGE_IDS:
                 return

@@ -2,9 +2,10 @@
 
 import asyncio
 import inspect
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from quorumlog.databases import Source, use
+from quorumlog.databases import Database, Source, use
 from quorumlog.databases.prepared import InDoubt, list_prepared
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.console.format import duration, short
@@ -28,19 +29,18 @@ def find(source: Source, client: CoordinatorClient) -> list[Json]:
     return [branch._asdict() | {"why": reasons[branch.name]} for branch in remaining]
 
 
-def _query_prepared(source: Source) -> list[InDoubt]:
-    """List the database's prepared transactions. Raises RequestError."""
-
-    async def query() -> Any:
-        result = use(source, list_prepared)
-        return await result if inspect.isawaitable(result) else result
-
+async def query_database(source: Source, work: Callable[[Database], Awaitable[Any]]) -> Any:
+    """Run `work` on a service's database, with a blocking or an async driver. Raises RequestError."""
     try:
-        branches: list[InDoubt] = asyncio.run(query())
+        result = use(source, work)
+        return await result if inspect.isawaitable(result) else result
     except Exception as error:  # every driver has its own exceptions
         text = str(error) or type(error).__name__
         raise RequestError(f"cannot query the database: {text}", Exit.REFUSED) from None
-    return branches
+
+
+def _query_prepared(source: Source) -> list[InDoubt]:
+    return list(asyncio.run(query_database(source, list_prepared)))
 
 
 def _orphan_reason(name: str, client: CoordinatorClient) -> str | None:
