@@ -80,16 +80,11 @@ def run(args: argparse.Namespace) -> int:
     queue_standard_error(LineFormatter())
     try:
         config = load(args, os.environ)
-    except ConfigError as error:
-        for problem in error.faults:
-            _complain(problem)
-        return EXIT_CONFIG
-    log_to_standard_error(logging.getLevelNamesMapping()[config.log_level.upper()])
-    for warning in config.warnings:
-        logger.warning("%s", warning)
-    raise_limit()
-    warn_if_limit_low()
-    try:
+        log_to_standard_error(logging.getLevelNamesMapping()[config.log_level.upper()])
+        for warning in config.warnings:
+            logger.warning("%s", warning)
+        raise_limit()
+        warn_if_limit_low()
         run_to_end(MemberProcess(config, _complain).run())
     except ConfigError as error:
         for problem in error.faults:
