@@ -8,7 +8,7 @@ from typing import Final
 from kvstore.checking.describe import OUTCOMES, answer_text, operation_text, request_text, shown
 from kvstore.checking.history import Operation, Range, Watch
 from kvstore.checking.revision_checker import Violation
-from kvstore.checking.timeline import Fault, Kind, Moment, Note, Span, Timeline, Verdict, render
+from kvstore.checking.timeline import Fault, Kind, Span, Timeline, render
 from kvstore.checking.verdict import Report
 
 OPERATIONS_DRAWN_MAX: Final = 200_000
@@ -19,11 +19,6 @@ TRUNCATED_CHARACTERS: Final = 120
 VIOLATIONS_SHOWN: Final = 20
 
 _KINDS: Final[dict[str, Kind]] = {"ok": "ok", "fail": "refused", "info": "unknown"}
-_VERDICTS: Final = {
-    "correct": Verdict("correct", "good"),
-    "wrong": Verdict("wrong", "bad"),
-    "not decided": Verdict("not decided", "open"),
-}
 _SUMMARIES: Final = {
     "correct": "All responses are consistent with one ordering of the calls; no acknowledged write was lost.",
     "wrong": "No linearizable, durable store could have returned these responses.",
@@ -54,14 +49,14 @@ def draw(report: Report, name: str) -> str:
     hint = f"{hint} {report.hint}"
     timeline = Timeline(
         f"History {shown(name, 120)}",
-        _VERDICTS[report.status],
+        report.status,
         _SUMMARIES[report.status],
         _facts(report),
         lanes,
         spans,
-        [Moment(mark.at_ns, _mark_text(mark.text, mark.node)) for mark in report.history.marks],
+        report.history.marks,
         faults,
-        [Note(check.name, check.status, shown(check.text)) for check in report.checks],
+        report.checks,
         hint.strip(),
     )
     return render(timeline)
@@ -75,10 +70,6 @@ def _gap_interval(violation: Violation, origin_ns: int) -> tuple[int, int] | Non
     start_ns = violation.operations[0].call_ns if len(violation.operations) > 1 else origin_ns
     end_ns = _end_ns(violation.operations[-1])
     return min(start_ns, end_ns), max(start_ns, end_ns)
-
-
-def _mark_text(text: str, node: str) -> str:
-    return shown(f"{node}: {text}" if node else text, 60)
 
 
 def _facts(report: Report) -> list[tuple[str, str]]:

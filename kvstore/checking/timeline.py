@@ -14,11 +14,15 @@ from dataclasses import dataclass, field
 from html import escape
 from typing import Any, Final, Literal, NamedTuple
 
+from kvstore.checking.describe import shown
+from kvstore.checking.history import Mark
 from kvstore.checking.timeline_page import SCRIPT, STYLE
+from kvstore.checking.verdict import Check, Status
 
 Kind = Literal["ok", "refused", "unknown"]
 KINDS: Final[tuple[Kind, ...]] = ("ok", "refused", "unknown")
 
+_TONES: Final = {"correct": "good", "wrong": "bad", "not decided": "open"}
 _POLICY: Final = (
     "default-src 'none'; script-src {script}; style-src {style}; base-uri 'none'; form-action 'none'"
 )
@@ -37,13 +41,6 @@ class Span(NamedTuple):
     """Whether to draw the span thinner, as for a read among writes."""
 
 
-class Moment(NamedTuple):
-    """An event that concerns all lanes, drawn as a line from top to bottom."""
-
-    at_ns: int
-    text: str
-
-
 class Fault(NamedTuple):
     """A fault and the indexes of the spans involved, which the page highlights."""
 
@@ -55,31 +52,18 @@ class Fault(NamedTuple):
     """A period in which something is missing. The page shades it."""
 
 
-class Verdict(NamedTuple):
-    word: str
-    tone: Literal["good", "bad", "open"]
-
-
-class Note(NamedTuple):
-    """A row of the table below the chart."""
-
-    name: str
-    status: str
-    text: str
-
-
 @dataclass(slots=True)
 class Timeline:
     title: str
-    verdict: Verdict
+    verdict: Status
     lead: str = ""
     facts: Sequence[tuple[str, str]] = ()
     """The (label, number) pairs for the tiles at the top."""
     lanes: Sequence[str] = ()
     spans: Sequence[Span] = ()
-    moments: Sequence[Moment] = ()
+    marks: Sequence[Mark] = ()
     faults: Sequence[Fault] = field(default_factory=list)
-    notes: Sequence[Note] = ()
+    checks: Sequence[Check] = ()
     hint: str = ""
 
 
@@ -97,13 +81,13 @@ def render(timeline: Timeline) -> str:
 <body>
 <main>
 <h1>{escape(timeline.title)}</h1>
-<p class="lead"><span class="verdict {timeline.verdict.tone}">{escape(timeline.verdict.word)}</span>
+<p class="lead"><span class="verdict {_TONES[timeline.verdict]}">{timeline.verdict}</span>
 {escape(timeline.lead)}</p>
 <dl class="facts">{_render_facts(timeline.facts)}</dl>
 {_render_faults(timeline.faults)}
 {_CHART}
 <p class="hint">{escape(timeline.hint)}</p>
-{_render_notes(timeline.notes)}
+{_render_checks(timeline.checks)}
 </main>
 <div id="tip" hidden></div>
 <script type="application/json" id="data">{_render_data(timeline)}</script>
@@ -153,14 +137,14 @@ def _render_faults(faults: Sequence[Fault]) -> str:
     return f"<h2>What is wrong</h2>\n{''.join(blocks)}"
 
 
-def _render_notes(notes: Sequence[Note]) -> str:
-    if not notes:
+def _render_checks(checks: Sequence[Check]) -> str:
+    if not checks:
         return ""
     rows = "".join(
-        f"<tr><th>{escape(note.name)}</th>"
-        f'<td class="{escape(note.status.split()[0])}">{escape(note.status)}</td>'
-        f"<td>{escape(note.text)}</td></tr>"
-        for note in notes
+        f"<tr><th>{escape(check.name)}</th>"
+        f'<td class="{escape(check.status.split()[0])}">{escape(check.status)}</td>'
+        f"<td>{escape(shown(check.text))}</td></tr>"
+        for check in checks
     )
     return f'<h2>Checks</h2>\n<table class="notes">{rows}</table>'
 
@@ -194,11 +178,15 @@ def _render_data(timeline: Timeline) -> str:
             "title": [span.title for span in spans],
             "text": [span.text for span in spans],
         },
-        "marks": [{"at": moment.at_ns - origin_ns, "text": moment.text} for moment in timeline.moments],
+        "marks": [{"at": mark.at_ns - origin_ns, "text": _mark_text(mark)} for mark in timeline.marks],
         "faults": faults,
     }
     text = json.dumps(data, separators=(",", ":"))  # ASCII only: parsers disagree on Unicode separators
     return text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026")
+
+
+def _mark_text(mark: Mark) -> str:
+    return shown(f"{mark.node}: {mark.text}" if mark.node else mark.text, 60)
 
 
 def _csp_hash(text: str) -> str:

@@ -13,7 +13,7 @@ from kvstore.checking import history_timeline
 from kvstore.checking.acknowledged import State
 from kvstore.checking.history import History, Mark, Put, PutResult, Range, RangeResult
 from kvstore.checking.history_timeline import draw
-from kvstore.checking.timeline import Moment, Span, Timeline, Verdict, render
+from kvstore.checking.timeline import Span, Timeline, render
 from kvstore.checking.verdict import Evidence, check_history
 from tests.kvstore.checking.page import Page
 from tests.support.histories import A, B, Scribe, kv, random_run
@@ -129,7 +129,7 @@ def test_an_empty_history_has_a_picture_too() -> None:
 def test_spans_are_sorted_by_lane_and_times_count_from_the_start() -> None:
     lanes = ["leader", "client 1"]
     spans = [Span(1, 200, 300, "refused", "put"), Span(0, 100, 900, "ok", "n1, term 2")]
-    timeline = Timeline("T", Verdict("fine", "good"), lanes=lanes, spans=spans, moments=[Moment(150, "cut")])
+    timeline = Timeline("T", "correct", lanes=lanes, spans=spans, marks=[Mark(150, "cut")])
     data = Page(render(timeline)).data
     assert data["lanes"] == [{"name": "leader"}, {"name": "client 1"}]
     assert data["spans"]["title"] == ["n1, term 2", "put"]
