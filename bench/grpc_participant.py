@@ -1,4 +1,4 @@
-"""A gRPC participant that does no work: the counterpart of `quorumlog_cli.bench.idle_participant`.
+"""A gRPC participant that does no work: the counterpart of `bench.idle_participant`.
 
     python -m bench.grpc_participant
 

@@ -46,7 +46,7 @@ class Participant(NamedTuple):
 
 
 @contextmanager
-def idle_participant(module: str = "quorumlog_cli.bench.idle_participant") -> Iterator[Participant]:
+def idle_participant(module: str = "bench.idle_participant") -> Iterator[Participant]:
     """Run a service that does nothing."""
     command = [sys.executable, "-m", module]
     with subprocess.Popen(

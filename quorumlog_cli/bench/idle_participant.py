@@ -1,15 +1,7 @@
-"""A transaction participant that does no work: it responds to every request with 200 immediately.
-
-    python -m quorumlog_cli.bench.idle_participant
-
-As a program, it prints its port and serves until its standard input is closed.
-"""
+"""A transaction participant that does no work: it responds to every request with 200 immediately."""
 
 import asyncio
-import sys
 from typing import cast
-
-import uvloop
 
 from quorumlog_cli.bench.http1 import message_bytes
 
@@ -28,14 +20,3 @@ class IdleParticipant(asyncio.Protocol):
         while (length := message_bytes(self._received)) is not None:
             self._received = self._received[length:]
             self._transport.write(RESPONSE)
-
-
-async def main() -> None:
-    loop = asyncio.get_running_loop()
-    server = await loop.create_server(IdleParticipant, "127.0.0.1", 0)
-    print(server.sockets[0].getsockname()[1], flush=True)
-    await loop.run_in_executor(None, sys.stdin.read)
-
-
-if __name__ == "__main__":
-    uvloop.run(main())
