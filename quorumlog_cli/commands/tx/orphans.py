@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from quorumlog.databases import Database, Source, use
@@ -29,7 +29,7 @@ def find(source: Source, client: CoordinatorClient) -> list[Json]:
     return [branch._asdict() | {"why": reasons[branch.name]} for branch in remaining]
 
 
-async def query_database(source: Source, work: Callable[[Database], Awaitable[Any]]) -> Any:
+async def query_database(source: Source, work: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
     """Run `work` on a service's database, with a blocking or an async driver. Raises RequestError."""
     try:
         result = use(source, work)
