@@ -10,18 +10,18 @@ import contextlib
 import re
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
 import grpc.aio
 
-from kvstore.checking.history import Operation, Put, Range, Request
-from kvstore.pb.rpc_pb2 import PutResponse
+from kvstore.checking.history import Operation, Put, Range
+from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.record import CallRecord, Kind, Outcome, Recording, Role, RoleSample
-from quorumlog_cli.history.rpc import Rpc, perform
+from quorumlog_cli.history.rpc import Rpc, record_outcome
 
 KEYS = 12
 THINK_TIMES_S: dict[Kind, float] = {"write": 0.04, "read": 0.08, "stale read": 0.12}
@@ -116,13 +116,21 @@ class Clients:
         self._processes += 1
         return self._processes
 
-    async def call(self, rpc: Rpc, index: int, process: int, request: Request) -> Operation:
+    async def call(self, rpc: Rpc, index: int, process: int, request: Put | Range) -> Operation:
         """Make one call, and record it in the history."""
         node = self._nodes[index].name
         operation = Operation(len(self.history.operations), process, node, request, time.monotonic_ns())
         self.history.operations.append(operation)
         rpc.token = self.token
-        await perform(rpc, operation, self.deadline_s)
+        sent: Awaitable[Any]
+        if isinstance(request, Put):
+            sent = rpc.put(PutRequest(key=request.key, value=request.value), self.deadline_s)
+        else:
+            read = RangeRequest(
+                key=request.key, range_end=request.range_end, serializable=request.serializable
+            )
+            sent = rpc.range(read, self.deadline_s)
+        await record_outcome(operation, sent)
         return operation
 
     async def write_burst(self, index: int, number: int) -> None:
@@ -162,7 +170,7 @@ class Clients:
                 is_done = outcome in ("acknowledged", "degraded")
                 await self._pause(THINK_TIMES_S[kind] if is_done else ERROR_BACKOFF_S)
 
-    def _request(self, kind: Kind, process: int, number: int) -> Request:
+    def _request(self, kind: Kind, process: int, number: int) -> Put | Range:
         key = self._key(process * 7 + number)
         if kind == "write":
             return Put(key, b"client-%d-write-%d" % (process, number))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvstore.checking.history import History, Operation, Put
-from quorumlog_cli.history.rpc import Rpc, perform
+from quorumlog_cli.history.rpc import Rpc
 from tests.soak import kill_rounds, watch_and_lock
 from tests.soak.beside_etcd import beside_etcd
 from tests.soak.common import run_briefly
@@ -18,6 +18,7 @@ from tests.support.cluster import wires
 from tests.support.cluster.cluster import LocalCluster, started
 from tests.support.cluster.judge import Judge
 from tests.support.cluster.lagging_member import SMALL_LOG
+from tests.support.cluster.operations import perform
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from kvstore.checking.history_file import read_history, save_history
 from kvstore.checking.revision_checker import check_revisions
 from kvstore.client import AppliedWithFault, ClientError, OutcomeUnknown
 from quorumlog_cli.demo.clients import _classify, is_reported_applied
-from quorumlog_cli.history.rpc import perform
+from tests.support.cluster.operations import perform
 from tests.support.histories import A, Scribe
 
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[3] / "docs" / "examples" / "record_history.py"))

@@ -17,11 +17,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvstore.checking.history import Operation, Put, Range
-from quorumlog_cli.history.rpc import ALL, Rpc, perform
+from quorumlog_cli.history.rpc import ALL, Rpc
 from tests.support.cluster.changing_members import ChangingCluster
 from tests.support.cluster.cluster import wait_until
 from tests.support.cluster.cuts import Cuts, Judgement, Link, able, judge
 from tests.support.cluster.netns import Namespaces
+from tests.support.cluster.operations import perform
 from tests.support.cluster.trial import Trial, changing_cluster
 from tests.support.cluster.wires import Wires
 from tests.support.cluster.workload import BulkyLoad

@@ -17,8 +17,9 @@ from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.revision_checker import Undecided, check_revisions, missing_revisions
 from kvstore.checking.verdict import check_history
 from kvstore.pb import rpc_pb2
-from quorumlog_cli.history.rpc import ALL, Rpc, perform, read_past_changes
+from quorumlog_cli.history.rpc import ALL, Rpc, read_past_changes
 from tests.support.cluster.cluster import HANG_S, LocalCluster, Member, patiently, wait_until
+from tests.support.cluster.operations import perform
 
 VIOLATIONS_SHOWN = 3
 LAST_READ_S_MAX = 10.0

@@ -18,8 +18,9 @@ from kvstore.checking.history import (
     TxnResult,
 )
 from kvstore.key_ranges import prefix_range
-from quorumlog_cli.history.rpc import Rpc, perform
+from quorumlog_cli.history.rpc import Rpc
 from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
+from tests.support.cluster.operations import perform
 
 PAUSE_S = 0.004
 """The pause between two calls of one client. It limits a history to a few thousand calls, and leaves
