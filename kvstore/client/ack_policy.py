@@ -1,8 +1,8 @@
 """The cluster's ack policy (semi-sync) and its state. See `acks` for per-write acknowledgements."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple
+from dataclasses import asdict, dataclass
+from typing import Literal, NamedTuple
 
 from kvstore.client.acks import Stage
 from kvstore.client.errors import RequestRefused
@@ -111,43 +111,17 @@ class AckStatus:
         return self.settings.is_on and self.settings.stage == "applied"
 
 
-_STAGES: Final[dict[str, ack_pb2.AckStage]] = {"persisted": ack_pb2.PERSISTED, "applied": ack_pb2.APPLIED}
-_WAIT_POINTS: Final[dict[str, ack_pb2.AckWaitPoint]] = {
-    "after_apply": ack_pb2.AFTER_APPLY,
-    "before_apply": ack_pb2.BEFORE_APPLY,
-}
-_ON_TIMEOUT: Final[dict[str, ack_pb2.AckOnTimeout]] = {"fail": ack_pb2.FAIL, "degrade": ack_pb2.DEGRADE}
-
-
 def settings_message(settings: AckSettings) -> ack_pb2.AckSettings:
     """Return a message with only the given settings. Raises RequestRefused if a number is out of range."""
+    fields = asdict(settings)  # protobuf leaves a field unset if it is None
+    for name in ("stage", "wait_point", "on_timeout"):
+        fields[name] = fields[name] and fields[name].upper()  # the name of an enum value
+    if settings.rules is not None:
+        fields["rules"] = {"rules": [rule._asdict() for rule in settings.rules]}
     try:
-        return _settings_message(settings)
+        return ack_pb2.AckSettings(**fields)
     except ValueError as error:
         raise RequestRefused(f"the settings cannot be sent: {error}", code="INVALID_ARGUMENT") from None
-
-
-def _settings_message(settings: AckSettings) -> ack_pb2.AckSettings:
-    message = ack_pb2.AckSettings()
-    for name in (
-        "replicas",
-        "counts_learners",
-        "wait_timeout_ms",
-        "wait_no_replica",
-        "recover_hold_ms",
-    ):
-        if (value := getattr(settings, name)) is not None:
-            setattr(message, name, value)
-    if settings.rules is not None:
-        rules = [ack_pb2.AckRule(label=r.label, value=r.value, count=r.count) for r in settings.rules]
-        message.rules.CopyFrom(ack_pb2.AckRules(rules=rules))
-    if settings.stage is not None:
-        message.stage = _STAGES[settings.stage]
-    if settings.wait_point is not None:
-        message.wait_point = _WAIT_POINTS[settings.wait_point]
-    if settings.on_timeout is not None:
-        message.on_timeout = _ON_TIMEOUT[settings.on_timeout]
-    return message
 
 
 def labels_message(labels: Iterable[tuple[str, str]]) -> list[ack_pb2.AckLabel]:
