@@ -135,13 +135,6 @@ class LeaseExpiry:
             for task in tasks:
                 task.cancel()
 
-    async def step(self) -> None:
-        """Run one iteration, for callers that use their own loop instead of `run`. The lease clock then waits
-        for the revocations. Raises RaftError, ApiError."""
-        if await self._prepare():
-            await self._advance_clock()
-            await self._revoke_expired()
-
     async def _clock_loop(self, advanced: asyncio.Event) -> None:
         interval_s = INTERVAL_S
         while True:

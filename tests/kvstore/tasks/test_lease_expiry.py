@@ -259,15 +259,6 @@ async def test_the_clock_goes_on_during_a_round_and_a_failed_round_is_repeated(
     assert not clocked.store.leases
 
 
-async def test_steps_expire_a_lease_too(clocked: Clocked) -> None:
-    clocked.replica.command_kinds = (CommandKind.LEASE,)
-    for _ in range(5):
-        assert clocked.store.leases
-        clocked.now_s += 0.5
-        await clocked.expiry.step()
-    assert not clocked.store.leases
-
-
 @pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("commit_s", "command_s", "windows"),
