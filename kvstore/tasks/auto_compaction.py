@@ -122,12 +122,9 @@ class AutoCompactor:
         request = CompactionRequest(revision=revision)
         try:
             await propose_internal(self._replica, CommandKind.COMPACT, request, timeout_s=self._timeout_s)
-        except ApiError as error:
-            if error.message == COMPACTED.message:
+        except (ApiError, RaftError) as error:
+            if isinstance(error, ApiError) and error.message == COMPACTED.message:
                 return True  # already compacted that far
-            logger.warning("automatic compaction at revision %d: %s", revision, error)
-            return False
-        except RaftError as error:
             logger.warning("automatic compaction at revision %d: %s", revision, error)
             return False
         logger.info("history below revision %d was removed by automatic compaction", revision)
