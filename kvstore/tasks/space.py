@@ -175,12 +175,6 @@ class SpaceMonitor:
         self._last_error: str | None = None
         context.update_shortages = self._update_shortages
 
-    async def run(self) -> None:
-        """Measure and publish until cancelled. This member must have published its name."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.keep_measuring())
-            tasks.create_task(self.keep_publishing())
-
     async def keep_measuring(self) -> None:
         """Measure periodically. Unlike publishing, this needs no leader."""
         while True:

@@ -180,7 +180,7 @@ async def test_a_member_that_is_short_tells_the_others(member: Member) -> None:
     def told(shortage: Shortage) -> bool:
         return member.store.published_members()[member.replica.node_id].shortage == shortage
 
-    running = asyncio.create_task(member.watch.run())
+    running = asyncio.gather(member.watch.keep_measuring(), member.watch.keep_publishing())
     member.space = FULL
     await until(lambda: told(Shortage.DISK))
     member.space = PLENTY
