@@ -18,7 +18,6 @@ import grpc.aio
 import uvloop
 
 from bench.application import Load
-from bench.tombstones import tombstone_records
 from bench.transaction_systems import Coordinators
 from coordinator.storage import encoding, packing, tombstones
 from coordinator.storage.records import Stored
@@ -70,7 +69,7 @@ def _hex(text: str) -> str:
 
 def aged_records(age: Age, now_ms: int) -> Iterator[tuple[str, bytes]]:
     """Yield the key and value of each record in a store of this age."""
-    return chain(tombstone_records(_segments(age.remembered, now_ms)), _finished(age.finished, now_ms))
+    return chain(tombstones.filled(_segments(age.remembered, now_ms)), _finished(age.finished, now_ms))
 
 
 def _finished(count: int, now_ms: int) -> Iterator[tuple[str, bytes]]:

@@ -611,12 +611,12 @@ async def test_a_node_that_has_missed_a_change_of_the_executors_accepts_a_saga()
         await world.client.submit(saga("first"))
         await world.finished("first")
         snapshot = Disk()
-        install(snapshot, world.disk)
+        snapshot.install(world.disk)
         snapshot.write(Write({}, {keys.REGISTRY: snapshot.items[keys.REGISTRY].value}))
         with mock.patch.object(world.disk, "followers", []):  # the reload has yet to happen
-            install(world.disk, snapshot)
+            world.disk.install(snapshot)
             await world.client.submit(saga())
-        install(world.disk, world.disk)
+        world.disk.install(world.disk)
         assert (await world.finished("g")).status is Status.SUCCEED
         assert world.participants.count("g").total() == 2
 
@@ -838,10 +838,3 @@ async def test_a_node_that_could_not_read_tries_again() -> None:
         other.coordinator._receive(None)
         await asyncio.sleep(2)
         assert other.coordinator.state().unfinished == 1
-
-
-def install(disk: Disk, snapshot: Disk) -> None:
-    """Install a snapshot of another disk. Followers are notified only that they missed changes."""
-    disk.items, disk.revision = dict(snapshot.items), snapshot.revision
-    for _, receive, _ in tuple(disk.followers):
-        receive(None)

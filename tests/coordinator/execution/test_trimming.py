@@ -6,12 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from bench.tombstones import tombstone_records
 from coordinator.coordinator import Coordinator
 from coordinator.dependencies import ID_RETENTION_S
 from coordinator.errors import Conflict
 from coordinator.execution.removals import removal_write
-from coordinator.storage import digests, encoding, journals, keys, records, workflows
+from coordinator.storage import digests, encoding, journals, keys, records, tombstones, workflows
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.testing.cluster import UNIX_MS
@@ -196,7 +195,7 @@ async def test_only_expired_segments_are_deleted() -> None:
     async with EmptyWorld() as world:
         tombstone = encoding.encode_tombstone(finished(saga()), "")
         segments = [({"expired": tombstone}, UNIX_MS), ({"kept": tombstone}, UNIX_MS + 60_000)]
-        world.disk.write(Write(puts=dict(tombstone_records(segments))))
+        world.disk.write(Write(puts=dict(tombstones.filled(segments))))
         await start_full(world)
         assert [bool(await world.client.get(gid)) for gid in ("expired", "kept")] == [False, True]
 

@@ -8,7 +8,6 @@ from uuid import UUID
 
 import pytest
 
-from bench.tombstones import tombstone_records
 from coordinator.errors import IdTaken, Unreadable
 from coordinator.execution.removals import removal_write, remove
 from coordinator.storage import digests, encoding, keys, packed_kv, packing, records, tombstones, workflows
@@ -215,7 +214,7 @@ async def test_a_creation_that_is_overtaken_by_a_removal(is_same_id: bool) -> No
 @virtually
 async def test_a_damaged_bucket_is_rebuilt(bits: str) -> None:
     gids, tombstone = uuids(400), encoding.encode_tombstone(finished("g").transaction, "")
-    filled = dict(tombstone_records((dict.fromkeys(gids[n::10], tombstone), LATER_MS) for n in range(10)))
+    filled = dict(tombstones.filled((dict.fromkeys(gids[n::10], tombstone), LATER_MS) for n in range(10)))
     async with World() as world:
         assert keys.IDS + bits in filled
         world.disk.write(Write(puts=filled | {keys.IDS + bits: b"?"}))
@@ -313,7 +312,7 @@ async def test_etcd_accepts_the_widest_writes() -> None:
     async def check(raw: EtcdKV) -> None:
         kv, gids = PackedKV(raw, is_trimmable=True), uuids(200)
         kv.packs, tombstone = True, encoding.encode_tombstone(finished("g").transaction, "")
-        filled = tombstone_records(({f"{n}-{m}": tombstone for m in range(48)}, LATER_MS) for n in range(500))
+        filled = tombstones.filled(({f"{n}-{m}": tombstone for m in range(48)}, LATER_MS) for n in range(500))
         await asyncio.gather(*(raw.write(Write(puts={key: value})) for key, value in filled))
         await raw.write(Write(puts={keys.FORMAT: Format("c1", is_packed=True).encode()}))
         await asyncio.gather(*(kv.write(finished(gid).update()) for gid in gids))
