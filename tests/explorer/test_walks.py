@@ -19,7 +19,7 @@ from tests.explorer.walks.swarm import ACK_CHANGES, ALWAYS, FEATURES, draw_swarm
 from tests.explorer.walks.trace import minimise
 from tests.explorer.walks.walk import HEAL, STEPS, Walker, walk
 
-SHORT_RUN_SEEDS = 50
+SHORT_RUN_SEEDS = 200
 LONG_RUN_SEEDS = 1000
 SEEDS_IN_A_TEST = 50
 
