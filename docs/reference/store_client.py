@@ -39,6 +39,8 @@ _OBVIOUS_ANNOTATION: Final = re.compile(
     """,
     re.VERBOSE,
 )
+_ANNOTATED_DEFAULT: Final = re.compile(r"(: (?:[^:=,\[]|\[[^:=]*\])+)=")
+"""An annotation and the `=` after it. A comma outside its brackets begins the next parameter."""
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -134,7 +136,7 @@ def is_forwarded_method(node: ast.Assign | ast.AnnAssign) -> bool:
 def signature(name: str, node: Function) -> str:
     """Return a signature without `self`, wrapped between its parameters."""
     parameters = unparse(node.args).removeprefix("self").removeprefix(", ")
-    parameters = re.sub(r"(: [^:=]+)=", r"\1 = ", _OBVIOUS_ANNOTATION.sub("", parameters))
+    parameters = _ANNOTATED_DEFAULT.sub(r"\1 = ", _OBVIOUS_ANNOTATION.sub("", parameters))
     result = "" if node.name == "__init__" else f" -> {unparse(node.returns)}"
     line = f"{name}({parameters}){result}"
     if len(line) <= WIDTH:
