@@ -23,6 +23,7 @@ def another_build(path: Path) -> Path:
     return script(path, "echo /bin/sh")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("symlinks", [True, False])
 def test_an_environment_created_with_our_interpreter_is_accepted(tmp_path: Path, symlinks: bool) -> None:
     venv.create(tmp_path, symlinks=symlinks)

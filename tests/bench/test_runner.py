@@ -31,6 +31,7 @@ def test_a_cluster_that_does_not_start_is_reported_in_one_line(capsys) -> None:
     assert capsys.readouterr() == ("", "cannot measure: n1 ended\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "content"), [("a.png", b"\x89PNG"), ("a", b">a &lt; b</text>")])
 def test_a_chart_is_svg_unless_its_name_says_png(name, content, tmp_path) -> None:
     result = Result("", {"title": "a < b"}, draw=lambda figure, report: figure.suptitle(report["title"]))

@@ -36,7 +36,7 @@ def test_an_empty_variable_names_no_endpoints(monkeypatch: pytest.MonkeyPatch) -
         assert endpoints_text(parse("get", "k")) == "127.0.0.1:2379"
 
 
-@pytest.mark.sampled(cases=4)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("arguments", "key", "value"),
     [
@@ -204,6 +204,7 @@ def test_a_usage_error_names_the_command_and_the_wrong_argument(
     assert said.endswith(f" (try 'quorumlog{command} --help')\n") and (not says or f": {says} (try" in said)
 
 
+@pytest.mark.slow
 def test_a_value_without_end_is_refused() -> None:
     with open("/dev/zero", "rb") as endless:
         assert_one_line(quorumlog("put", "k", stdin=endless), 2, "larger than 64 MiB")

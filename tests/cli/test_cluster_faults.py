@@ -191,7 +191,7 @@ def run_to(output: int | IO[bytes], data_dir: Path, command: Sequence[str]) -> t
     return process.returncode, errors
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["partition", "1|2"], ["faults"]], ids=lambda command: command[0])
 def test_all_nodes_get_the_request_even_without_an_output(place: Path, command: list[str]) -> None:
     with open("/dev/full", "wb") as full:

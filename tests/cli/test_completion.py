@@ -32,7 +32,7 @@ def test_bash(words: str, completed: str) -> None:
     assert set(completed.split()) <= set(done.stdout.split())
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("shell", SHELLS)
 def test_every_shell_learns_options_and_values(shell: str) -> None:
     for word in ("move-leader", "force-new-cluster", "from-file", "DESCEND", "initial-cluster-state"):

@@ -328,6 +328,7 @@ def test_a_host_that_would_need_quoting_or_cannot_be_reached_is_refused(text: st
         Host.parse(text)
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
@@ -475,6 +476,7 @@ def test_a_restore_without_the_directory_makes_new_cas_and_founds_nothing(tmp_pa
     assert member("n1").is_joining and len(text_of("hosts/n1/first-start").split()) == 2
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [

@@ -104,6 +104,7 @@ def member(directory: Path, kind: str, *flags: str) -> Iterator[str]:
         yield cluster.members[0].endpoint
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.dictionaries(DATA, DATA))
 def test_an_export_and_its_import_give_the_same_keys_and_values(run, client, key, file, pairs) -> None:
@@ -338,6 +339,7 @@ def test_a_renamed_key_is_not_revived_if_a_read_without_values_has_no_leases(
     assert run("import", file)[:2] == (0, "imported 0 keys\n")
 
 
+@pytest.mark.slow
 def test_a_cluster_with_the_same_id_takes_an_edited_export_only_with_its_ttl(run, ours, file) -> None:
     with SyncClient(ours, timeout_s=60) as client:
         header = client.put("k", "own", ttl_s=600).header
@@ -349,6 +351,7 @@ def test_a_cluster_with_the_same_id_takes_an_edited_export_only_with_its_ttl(run
         assert (status, "would import 1 key" in out) == ((0, True) if "ttl_s" in text else (1, False)), text
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("has_same_id", [False, True])
 @pytest.mark.parametrize("exported_at", [4, 99], ids=["kept", "future"])
 def test_an_earlier_import_does_not_make_a_lease_local(run, ours, file, has_same_id, exported_at) -> None:
@@ -362,6 +365,7 @@ def test_an_earlier_import_does_not_make_a_lease_local(run, ours, file, has_same
         assert run("import", file, at=ours)[0] == 0 and client.get("token").lease == 7
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("source", "restored_from", "is_renewed"),
     [

@@ -127,6 +127,7 @@ def test_a_file_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
         read_input("secret")
 
 
+@pytest.mark.slow
 def test_output_that_cannot_be_written(etcd: str, key: str) -> None:
     with open("/dev/full", "wb") as full:
         outcome = quorumlog("put", key, "v", endpoints=etcd, stdout=full)
@@ -134,7 +135,7 @@ def test_output_that_cannot_be_written(etcd: str, key: str) -> None:
     assert quorumlog("get", key, "--fail-if-missing", endpoints=etcd).status == 0
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "unbuffered"),
     [("get KEY --print-value-only", "1"), ("tables sqlite", "1"), ("--version", ""), ("get --help", "1")],
@@ -165,7 +166,7 @@ def test_a_reader_that_goes_away(etcd: str, key: str) -> None:
     assert (outcome.status, outcome.stderr) == (141, "")
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [0, 1, 2])
 def test_closed_standard_streams(etcd: str, key: str, closed: int) -> None:
     outcome = quorumlog("put", key, "v", endpoints=etcd, preexec_fn=lambda: os.close(closed))

@@ -72,7 +72,7 @@ async def run(program: list[str], lock: Any = None) -> Exit:
         return await interrupts.run_program(program, "lock", lock, TTL_S)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 async def test_a_signal_ends_children_and_orphans(workers: Workers, number: int) -> None:
     orphan = f"(env -i setsid {WORKER} &)"
@@ -86,6 +86,7 @@ async def test_a_signal_ends_children_and_orphans(workers: Workers, number: int)
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_impatient", [False, True])
 async def test_a_child_that_ignores_sigterm_is_killed(
     workers: Workers, monkeypatch: pytest.MonkeyPatch, is_impatient: bool
@@ -98,6 +99,7 @@ async def test_a_child_that_ignores_sigterm_is_killed(
     assert running.cancelled() and not workers.running()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ending", "survivors"), [("exit 1", 1), ("kill -KILL $$", 0)])
 async def test_only_a_program_that_exits_by_itself_leaves_its_children(
     workers: Workers, ending: str, survivors: int
@@ -109,6 +111,7 @@ async def test_only_a_program_that_exits_by_itself_leaves_its_children(
     assert await running == Exit.AFTERWARDS and len(workers.running()) == survivors
 
 
+@pytest.mark.slow
 async def test_orphans_leave_no_zombies(workers: Workers) -> None:
     running = asyncio.create_task(run(workers.program(f"({WORKER} &); exec sleep 600")))
     await workers.started(1)
@@ -132,6 +135,7 @@ async def test_without_a_subreaper_orphans_are_found_by_their_environment(
     assert not workers.running()
 
 
+@pytest.mark.slow
 async def test_a_program_ends_if_sigterm_comes_while_it_begins() -> None:
     running = asyncio.create_task(run(["sleep", "600"]))
     await asyncio.sleep(0)
@@ -140,6 +144,7 @@ async def test_a_program_ends_if_sigterm_comes_while_it_begins() -> None:
     assert await asyncio.wait_for(running, 60) == Exit.AFTERWARDS
 
 
+@pytest.mark.slow
 async def test_the_grace_period_ends_with_the_lease(workers: Workers) -> None:
     lock, script = held_lock(), f"""trap 'touch "$0.told"' TERM; (trap '' TERM; {WORKER}) & wait; wait"""
     running = asyncio.create_task(run(workers.program(script), lock))
@@ -153,6 +158,7 @@ async def test_the_grace_period_ends_with_the_lease(workers: Workers) -> None:
     assert not workers.running()
 
 
+@pytest.mark.slow
 async def test_the_program_ends_with_its_guard(workers: Workers) -> None:
     running = asyncio.create_task(run(workers.program(f"({WORKER} &); exec {WORKER}"), held_lock()))
     await workers.started(2)

@@ -33,6 +33,7 @@ def interrupt(path, number):
     return subprocess.run(command, timeout=60, check=False).returncode
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_leaves_nothing(tmp_path, number):
     assert interrupt(tmp_path / "backup", number) == Exit.INTERRUPTED

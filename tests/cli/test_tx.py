@@ -390,6 +390,7 @@ def acted(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> list[tuple]
     return actions
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("words", "parameters", "value"),
     [
@@ -649,6 +650,7 @@ def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
         assert fake.status["is_paused"] is is_paused
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("kind", "status", "can_search", "warns"),
     [
@@ -808,6 +810,7 @@ def test_another_node_is_asked_if_one_cannot_serve(run: Run, fake: FakeCoordinat
         assert "has resumed" in run("resume", "--yes", at=f"{cut_off.url},{fake.url}").text
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize(
     "command",
     ["list", "show", "timeline", "retry", "rollback", "stop", *REPAIRS, "resume", "export", "top", ""],
@@ -818,6 +821,7 @@ def test_help(run: Run, command: str) -> None:
     assert max(map(len, shown.splitlines())) <= 110
 
 
+@pytest.mark.slow
 async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
     """The tests above use a fake. This one compares its answers with the real API."""
     now_ms = time.time_ns() // 1_000_000

@@ -153,6 +153,7 @@ def with_delay(transaction: Transaction, delay_s: int) -> Transaction:
     return asked(replace(transaction, options=options, custom_data=f'{{"delay":{delay_s}}}'))
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("prepared", "submitted"),
     [
@@ -385,6 +386,7 @@ async def fail_at(world: World, op: str) -> CallKey:
     return CallKey("01", op)
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(("how", "why"), [("done", "now a duplicate"), ("skip", "its work is done")])
 @pytest.mark.parametrize("op", ["action", "compensate", "confirm", "cancel"])
 @virtually
@@ -397,6 +399,7 @@ async def test_a_call_that_has_succeeded_by_itself_is_not_repaired(op, how, why)
             await world.client.repair("g", key, how, "ada", "why")
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize("lost", ["the timeline", "the field"])
 @pytest.mark.parametrize(("how", "other"), [("done", "skip"), ("skip", "done")])
 @pytest.mark.parametrize("op", ["action", "compensate", "confirm", "cancel"])
@@ -791,7 +794,7 @@ async def test_a_transaction_starts_at_once_wherever_it_was_submitted() -> None:
         assert asyncio.get_running_loop().time() - began_s < 1
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [keys.status_prefix(Status.SUBMITTED), keys.ATTENTION])
 @virtually
 async def test_changes_during_a_read_are_not_lost(index: str) -> None:

@@ -73,6 +73,7 @@ def test_a_skipped_time_before_midnight_is_due_on_the_next_day() -> None:
     assert following("30 23 * * *", "2027-03-28T01:10Z", 1, "America/Nuuk") == ["2027-03-28T01:30"]
 
 
+@pytest.mark.slow
 def test_every_minute_of_a_year_is_due_or_not_as_its_clock_says() -> None:
     """Compared with the simplest way to find them."""
     dice = random.Random(1)

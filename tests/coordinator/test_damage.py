@@ -374,7 +374,7 @@ def deletion(prefix: str) -> Write:
     return Write(deleted_ranges=[(prefix, prefix_end(prefix))])
 
 
-@pytest.mark.sampled(cases=4)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("is_listed", [True, False], ids=["each change arrives", "the changes are lost"])
 @pytest.mark.parametrize("prefix", [P, keys.REGISTRY, keys.STATUS, keys.GROUP])
 @virtually

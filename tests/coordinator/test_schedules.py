@@ -66,7 +66,7 @@ async def test_each_due_time_starts_one_workflow_however_many_workers_run() -> N
         assert transaction.tags == ("report", "r")
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("missed", "numbers"), [("last", [4]), ("all", [1, 2, 3, 4]), ("none", [])])
 @virtually
 async def test_what_was_missed_begins_as_the_schedule_says(missed: str, numbers: list[int]) -> None:
@@ -184,6 +184,7 @@ async def test_what_is_refused() -> None:
             await schedules.remove("r", "bank")
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_node_that_starts_knows_the_schedules() -> None:
     async with World(1) as world:

@@ -206,6 +206,7 @@ async def test_a_workflow_costs_the_executor_nothing() -> None:
         assert [(len(timers), timers.next_at()) for timers in queues] == [(1, None)] * 3
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_service_with_a_client_of_dtm_is_called_until_its_workflow_has_ended() -> None:
     async with World(3) as world:

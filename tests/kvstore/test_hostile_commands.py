@@ -85,6 +85,7 @@ def nested(*widths: int, above: bytes = b"") -> TxnRequest:
     return request
 
 
+@pytest.mark.slow
 def test_a_txn_has_no_more_operations_than_a_member_can_bear() -> None:
     """By etcd's rule each child may have what its parent leaves over: 74,088 puts in 0.7 MB."""
     with pytest.raises(ApiError) as caught:

@@ -11,7 +11,7 @@ import pytest
 WITHOUT = "import sys; sys.modules.update(plyvel=None, plyvel_next=None, uvloop=None); import "
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["raft", "kvstore.client.sync"])
 def test_import(module: str) -> None:
     finished = subprocess.run([sys.executable, "-c", WITHOUT + module], stderr=subprocess.PIPE, text=True)

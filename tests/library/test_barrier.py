@@ -45,6 +45,7 @@ def run(bank: Bank, calls: str, **names: str) -> list[str]:
     return [bank.call(*call.split(), **names) for call in calls.split(", ") if call]
 
 
+@pytest.mark.sampled(cases=14)
 @pytest.mark.parametrize("kind", ["saga", "tcc"])
 @pytest.mark.parametrize("case", CASES.strip().splitlines()[2:])
 def test_table_of_cases(bank: Bank, case: str, kind: str) -> None:

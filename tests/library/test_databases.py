@@ -209,10 +209,12 @@ def shop(new_shop: Shop) -> Shop:
     return new_shop
 
 
+@pytest.mark.sampled(cases=3)
 def test_a_retry_gets_the_first_answer(shop: Shop) -> None:
     assert [shop.call("action"), shop.call("action"), shop.sold()] == [1, 1, 1]
 
 
+@pytest.mark.sampled(cases=2)
 def test_what_was_refused_is_rolled_back_and_stays_refused(shop: Shop) -> None:
     for reason in ("sold out", "something else"):
         with pytest.raises(Refused, match="sold out"):
@@ -220,12 +222,14 @@ def test_what_was_refused_is_rolled_back_and_stays_refused(shop: Shop) -> None:
     assert (shop.runs, shop.sold(), shop.call("compensate")) == (1, 0, None)
 
 
+@pytest.mark.sampled(cases=3)
 def test_what_fails_is_rolled_back_and_may_be_retried(shop: Shop) -> None:
     with pytest.raises(ZeroDivisionError):
         shop.call("action", ZeroDivisionError())
     assert (shop.sold(), shop.call("action"), shop.sold()) == (0, 2, 1)
 
 
+@pytest.mark.sampled(cases=2)
 def test_check_backs_and_old_rows(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     transaction = Barrier("m", "msg", "00", "msg")
     with monkeypatch.context() as long_ago:
@@ -236,6 +240,7 @@ def test_check_backs_and_old_rows(shop: Shop, monkeypatch: pytest.MonkeyPatch) -
     assert (shop.use(forget), shop.use(forget), shop.sold()) == (1, 0, 0)
 
 
+@pytest.mark.sampled(cases=3)
 def test_a_statement_as_the_whole_work(shop: Shop) -> None:
     """Its result is no answer."""
     assert shop.use(Barrier("g", "saga", "01", "action").call, shop.kind.sell) in (None, "INSERT 0 1")
@@ -278,6 +283,7 @@ def test_reservations(shop: Shop) -> None:
     assert [shop.use(reservations.return_expired), shop.count("quorumlog_reservations")] == [0, 0]
 
 
+@pytest.mark.sampled(cases=4)
 def test_the_work_must_not_commit(shop: Shop) -> None:
     with pytest.raises(Exception, match=r"must neither commit|work_must_not_commit|'atomic' block|SAVEPOINT"):
         shop.use(Barrier("g", "saga", "01", "action").call, shop.kind.commit)

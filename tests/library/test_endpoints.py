@@ -65,6 +65,7 @@ def ask_route(framework: str, make: Callable[[Callable[[str], Any]], Any], body:
 each_framework = pytest.mark.parametrize("framework", sorted(FRAMEWORKS.keys() - {"none"}))
 
 
+@pytest.mark.sampled(cases=8)
 @each_framework
 @pytest.mark.parametrize(
     ("work", "answer"),

@@ -30,6 +30,7 @@ def through_a_pipe(error: BaseException) -> BaseException:
         return receiver.recv()
 
 
+@pytest.mark.sampled(cases=59)
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, through_a_pipe])
 @pytest.mark.parametrize("kind", EXCEPTIONS, ids=lambda kind: kind.__name__)
 def test_an_exception_survives_copying_and_pickling(kind: type[BaseException], duplicate) -> None:

@@ -51,6 +51,7 @@ def start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Callable[
     connection.close()
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("example", "take", "payload", "give_back", "refusal"),
     [

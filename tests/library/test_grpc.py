@@ -260,6 +260,7 @@ async def test_work_that_fails_after_its_call_is_logged(bank, tmp_path, caplog):
     assert "failed after its call had ended" in caplog.text and "ZeroDivisionError" in caplog.text
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])
 @pytest.mark.parametrize("is_exempt", [False, True])
 async def test_tries_use_a_proxy_unless_their_host_is_exempt(urls, monkeypatch, variable, is_exempt):

@@ -6,6 +6,8 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 import quorumlog
 
 
@@ -30,6 +32,7 @@ def test_each_name_is_the_one_that_type_checkers_see() -> None:
     assert not hasattr(quorumlog, "Sage")
 
 
+@pytest.mark.slow
 def test_a_module_does_not_hide_the_function_of_its_name() -> None:
     code = "import quorumlog.outcomes; print(callable(quorumlog.outcomes), quorumlog.errors.__name__)"
     assert output_of(code) == ["True", "quorumlog.errors"]

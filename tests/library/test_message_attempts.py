@@ -144,7 +144,7 @@ async def test_a_refused_attempt_leaves_the_first_one_its_whole_timeout(sender: 
         assert await second == (1 if sender == "plain" else OutcomeUnknown)
 
 
-@pytest.mark.sampled(cases=10)
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("check_back", ["http://a/ask", "http://a/by-hand"])
 @pytest.mark.parametrize("sender", SENDERS)
 @pytest.mark.parametrize(
@@ -166,6 +166,7 @@ async def test_the_check_back_finds_out_which_attempt_has_committed(
         assert await shop.outcome(TIMEOUT_S + 1) == expected
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(("sender", "field"), [*product(SENDERS, [COUNTED]), ("library", LEFT_OUT)])
 @pytest.mark.parametrize("is_late", [False, True])
 @virtually
@@ -224,6 +225,7 @@ async def test_an_operator_is_told_what_to_do() -> None:
         assert await shop.outcome() == ("failed", [[2], [], []])
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("sender", SENDERS)
 @pytest.mark.parametrize("is_committed", [False, True])
 @virtually

@@ -108,6 +108,7 @@ def test_without_the_server_it_has_three_commands(python_without_server):
     assert (refused.returncode, "in a clone" in refused.stderr) == (1, True)
 
 
+@pytest.mark.sampled(cases=44)
 @pytest.mark.parametrize("name", PUBLIC)
 def test_tools_find_the_source_and_the_documentation(name):
     public = PUBLIC[name]

@@ -54,7 +54,7 @@ def ask(request: pytest.FixtureRequest, bank: Bank) -> Callable[..., tuple[int, 
     return ask
 
 
-@pytest.mark.sampled(cases=13)
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize(
     ("payload", "status", "answer"),
     [
@@ -85,6 +85,7 @@ def test_a_request_that_is_not_the_coordinators(ask: Callable[..., Any], bank: B
     assert bank.runs == 0
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize("payload", ["{", "[" * 100_000, b"\xff"])
 def test_a_payload_that_nobody_can_read_is_refused(ask: Callable[..., Any], bank: Bank, payload: Any) -> None:
     """Its compensation has the same payload, and finds nothing to compensate."""
@@ -94,6 +95,7 @@ def test_a_payload_that_nobody_can_read_is_refused(ask: Callable[..., Any], bank
     assert bank.runs == 0
 
 
+@pytest.mark.sampled(cases=3)
 def test_a_message_that_nobody_can_read_is_not_refused(ask: Callable[..., Any], bank: Bank) -> None:
     query = QUERY.replace("saga", "msg")
     assert [ask(payload, query)[0] for payload in ("{", '"refuse"', '"fail"', "1")] == [400, 409, 500, 200]

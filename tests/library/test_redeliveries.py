@@ -83,6 +83,7 @@ def test_the_ledgers_balance_or_an_operator_is_asked(kind: str, fault: str, seed
     assert point > 10
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("is_concurrent", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 @virtually
@@ -97,6 +98,7 @@ async def test_the_retry_of_a_finished_transaction_succeeds(kind: str, is_concur
         )
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("kind", KINDS)
 @virtually
 async def test_only_the_same_amount_finishes_half_a_transfer(kind: str) -> None:
@@ -126,6 +128,7 @@ async def test_a_crash_of_the_retry_does_not_lose_what_a_barrier_has_reported(ki
         assert (await transfers.deliver(SECOND), transfers.ledgers) == ("attention", DEBITED)
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("kind", ["saga", "workflow"])
 @pytest.mark.parametrize("slow", ["", "a", "b"])
 @virtually
@@ -171,6 +174,7 @@ async def test_a_workflow_halts_where_nothing_can_be_looked_up(then: str) -> Non
         assert (transfers.ledgers, transfers.confirmed) == (DEBITED, [])
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("kind", ["saga", "tcc"])
 @pytest.mark.parametrize(("order", "down"), [("bca", ""), (BANKS, "a"), (BANKS, "b"), (BANKS, "c")])
 @virtually
@@ -213,6 +217,7 @@ async def test_a_bank_whose_clock_is_behind_does_not_take_new_work_for_old() -> 
         assert (await transfers.deliver(FIRST), transfers.confirmed) == ("succeed", [FIRST, FIRST])
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("clock_behind_s", [0, 20])
 @pytest.mark.parametrize("kind", ["saga", "tcc", "workflow"])
 @virtually
@@ -224,6 +229,7 @@ async def test_a_restored_cluster_rolls_new_work_back_by_itself(kind: str, clock
         assert (await transfers.deliver(FIRST), transfers.ledgers["a"]) == ("failed", [FIRST, -FIRST])
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("cluster", ["never restored", "restored long ago"])
 @pytest.mark.parametrize("kind", KINDS)
 @virtually

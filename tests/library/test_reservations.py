@@ -38,6 +38,7 @@ def run(shelf: Shelf, calls: str) -> list[str]:
     return [str(others[call]()) if call in others else shelf.call(call) for call in calls.split()]
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize(
     ("calls", "last", "free", "reserved"),
     [
@@ -78,6 +79,7 @@ def test_a_confirm_needs_its_reservation(shelf: Shelf) -> None:
     assert shelf.call("confirm").startswith("no: lost branch: the reservation is missing")
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_or_doubled(shelf: Shelf) -> None:
     """Whatever comes in whatever order, apples are free, reserved or sold."""
     shelf.change("UPDATE shelf SET free = 100")

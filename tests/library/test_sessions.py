@@ -91,7 +91,7 @@ async def test_a_listener_that_fails_does_not_make_committed_work_look_failed(ac
     assert account.paid() == [1] and "after_commit listener failed" in caplog.text
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("listens_on", ["the factory", "each session"])
 async def test_each_message_that_is_paid_gets_one_receipt(account, sessions, shares, listens_on, caplog):
     def send_receipt(session):

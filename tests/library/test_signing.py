@@ -213,6 +213,7 @@ def under_django(connect: Any, root: str, route: str, request: Request) -> int:
         return ask_django([path(route[1:], do)], request)[0]
 
 
+@pytest.mark.sampled(cases=9)
 @pytest.mark.parametrize("serve", [under_fastapi, under_flask, under_django])
 @pytest.mark.parametrize(
     ("root", "route", "sent_to", "status"),
@@ -257,6 +258,7 @@ def test_only_the_mode_warn_accepts_unsigned_calls(
 # --- the entry points ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_a_framework_acts_only_on_signed_calls(
     framework: str, bank: Bank, monkeypatch: pytest.MonkeyPatch

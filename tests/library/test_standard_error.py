@@ -129,6 +129,7 @@ def test_an_exit_writes_the_last_lines_in_order_or_gives_up(ending: str, status:
             process.kill()
 
 
+@pytest.mark.slow
 def test_a_forked_child_writes_without_the_thread() -> None:
     ending = "os.wait() if os.fork() else print('child', file=sys.stderr)"
     command = [sys.executable, "-c", PROGRAM.format(drain_s=120, ending=ending)]

@@ -136,6 +136,7 @@ async def test_a_server_that_ends_before_the_client(stub: Any, echo: Any) -> Non
     assert name_of(await call.code()) == "OK"
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize("size", [0, 1, 16_384, 65_536, 3_000_000])
 async def test_messages_of_any_size(stub: Any, echo: Any, size: int) -> None:
     text = echo.Text(text="x" * size)

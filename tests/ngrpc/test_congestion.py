@@ -88,6 +88,7 @@ def test_queued_responses_may_be_cancelled(side, round_trips):
     assert list(wire.server.streams.values()) == [long] and not wire.server.unsent_bytes
 
 
+@pytest.mark.slow
 def test_under_overload_the_connection_carries_responses_that_are_in_time():
     wire, patient = Congested(), Congested()
     for _ in ("onset", "steady state"):

@@ -25,6 +25,7 @@ def test_the_example(tmp_path: Path) -> None:
         reader.follow([Command("source .venv/bin/activate"), *page.steps()])
 
 
+@pytest.mark.slow
 def test_grpcio_has_all_names() -> None:
     """Used where ngrpc is not compiled, or on request."""
     program = "import ngrpc as n; print(n.WHY_GRPCIO, n.server, *(getattr(n, name) for name in n.__all__))"

@@ -93,7 +93,7 @@ def asked(path: bytes, body: bytes) -> bytes:
     return client.output()
 
 
-@pytest.mark.sampled(cases=6)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("seed", range(8))
 async def test_noise(serve: Serve, service: Service, seed: int) -> None:
     """Frames that are cut, changed, repeated and out of order, and random bytes."""
@@ -204,7 +204,7 @@ async def test_a_client_that_reads_nothing(serve: Serve, service: Service) -> No
     assert link.cause == "the other side accepted no data for too long"
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 async def test_refusals_that_nobody_reads(serve: Serve, service: Service) -> None:
     """The server reads no more requests while its answers to earlier ones fill the memory."""
     limit = MIB

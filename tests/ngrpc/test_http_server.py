@@ -301,7 +301,7 @@ async def test_an_internal_error_is_reported_and_logged(caplog) -> None:
     assert "internal error while handling GET /last" in caplog.text
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 async def test_a_long_answer_waits_for_its_reader() -> None:
     made = 0
 

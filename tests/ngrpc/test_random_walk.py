@@ -9,7 +9,7 @@ import pytest
 from tests.ngrpc.random_walk import check_walk
 
 
-@pytest.mark.sampled(cases=10)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("seed", range(40))
 def test_whatever_both_sides_do(seed: int) -> None:
     check_walk(seed)

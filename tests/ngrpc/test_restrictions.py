@@ -75,6 +75,7 @@ async def test_a_client_refuses_servers() -> None:
         assert not await is_served(port, "ada", Restrictions(common_names=("ada",)))
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     ("host", "is_valid"),
     [("x.a.example", True), ("::1", True), ("a.example", False), ("x.y.a.example", False), ("ada", False)],

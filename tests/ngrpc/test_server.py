@@ -213,7 +213,7 @@ async def test_methods_that_nobody_answers(serve: Serve) -> None:
     await channel.close()
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 async def test_thousands_of_paths_leave_no_trace(serve: Serve) -> None:
     class Any_(ngrpc.GenericRpcHandler):
         def service(self, handler_call_details: Any) -> Any:

@@ -94,6 +94,7 @@ async def test_tls_with_certificates_on_both_sides(keys: Path, tls_port: int) ->
         assert await channel.unary_unary("/who")(b"") == expected
 
 
+@pytest.mark.slow
 async def test_more_than_buffers_hold_through_tls(keys: Path, tls_port: int) -> None:
     options = [("grpc.ssl_target_name_override", "localhost")]
     messages = [bytes([number]) * 3_000_000 for number in range(8)]

@@ -110,6 +110,7 @@ def test_it_grows_with_the_need_at_once_and_shrinks_when_writes_stop(disk: Disk)
     assert held == [8, 40, 128, 128, 128, 32]
 
 
+@pytest.mark.slow
 def test_it_has_its_full_size_long_before_the_disk_is_full(disk: Disk) -> None:
     reserve = DiskReserve(str(disk.path), DEFAULT)
     assert [held_mib(disk, reserve, 0, 4 * DEFAULT) for _ in range(3)] == [128] * 3

@@ -128,6 +128,7 @@ def test_the_entries_of_raft_itself():
     assert describe(LogEntry(1, 4, "noop", bytes(8))).text == "term 4 begins"
 
 
+@pytest.mark.slow
 @given(st.integers(0, 13), st.binary())
 def test_any_bytes_get_a_printable_description(kind, body):
     text = described(bytes([kind]) + body).text

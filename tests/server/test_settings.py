@@ -162,6 +162,7 @@ def test_an_empty_variable_is_not_set(tmp_path: Path) -> None:
     assert settings(env={"QUORUMLOG_CONFIG_FILE": f'"{file}"\r'}).max_txn_ops == 7
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize(
     ("stray", "reason"),
     [
@@ -194,6 +195,7 @@ def test_an_existing_member_keeps_settings_with_stray_characters(tmp_path: Path)
     assert [warning.split()[0] for warning in config.warnings] == ["--data-dir", "--initial-cluster-token"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("path", ["~", "~/d", "~me/d", "$HOME/d", "${HOME}/d", "$STATE_DIRECTORY"])
 def test_a_data_directory_that_no_shell_has_expanded_stays_and_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
@@ -308,6 +310,7 @@ def test_typographic_quotes_in_a_file_are_named(tmp_path: Path) -> None:
     assert "line 2" in fault and fault.endswith('did you mean "n1"?')
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize(
     ("flag", "typed", "clean"),
     [
@@ -425,6 +428,7 @@ def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
     assert all("\n" not in fault for fault in found)
 
 
+@pytest.mark.sampled(cases=12)
 @pytest.mark.parametrize(
     ("args", "text"),
     [

@@ -150,6 +150,7 @@ async def test_what_barriers_are_told_changes_no_webhook_id(service: Service) ->
         check_last_call("quorumlog_needs_try")
 
 
+@pytest.mark.slow
 async def test_the_calls_of_each_kind_of_transaction_are_signed(service: Service) -> None:
     do = f"{service.url}/dö it?shop=a+b&shop=&x"
     async with asyncio.timeout(60), Coordinator(service.coordinator, signing_secret=SECRET) as client:

@@ -138,6 +138,7 @@ async def test_signals_and_probes_work_during_the_upgrade_of_an_old_state(
     assert answers == {"/livez": 200, "/readyz": 503, "/health?serializable=true": 200, "/health": 503}
 
 
+@pytest.mark.slow
 async def test_writes_are_refused_above_the_quota_until_a_compaction(tmp_path: Path) -> None:
     config = config_for(tmp_path, "--quota-backend-bytes", "2000000")
     async with running(config), Client(config.listen_client_urls, timeout_s=20) as client:
@@ -165,6 +166,7 @@ async def test_writes_are_refused_above_the_quota_until_a_compaction(tmp_path: P
                 await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 async def test_a_member_starts_on_a_disk_that_is_full_and_serves_reads(tmp_path: Path) -> None:
     config = config_for(tmp_path)
     async with running(config), Client(config.listen_client_urls, timeout_s=20) as client:

@@ -158,6 +158,7 @@ def days_until(unix_s: float) -> int:
     return round((unix_s - time.time()) / 86400)
 
 
+@pytest.mark.slow
 async def test_metrics_have_the_certificates_expiry_and_the_last_backup(url: str) -> None:
     async def timestamp(name: str) -> float:
         tls = ngrpc.channel_credentials("ca.crt", "client.crt", "client.key")

@@ -298,6 +298,7 @@ async def test_small_requests_take_the_fast_path(sites, client):
         assert general_path.called
 
 
+@pytest.mark.slow
 @under(FAIL)
 async def test_a_member_without_a_majority_refuses_a_prefix_read_before_the_deadline(sites, client):
     async with sites.client(["n3"]) as reader:

@@ -42,7 +42,7 @@ async def activate(sites: Sites) -> None:
     await MaintenanceService(sites.running["n3"].context).alarm(request, LocalCall())
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("change", "refusal"), [(enable, "user name is empty"), (activate, "space")])
 @pytest.mark.parametrize(("name", "lag_s"), [("n1", 3), ("n2", 0.9)], ids=["leader", "follower"])
 @on_sites(AckPolicy())
@@ -117,7 +117,7 @@ async def stream(member: Machine, request: pb.RangeRequest) -> bytes:
     return b"".join([page.SerializeToString() async for page in pages])
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["n1", "n2"], ids=["leader", "follower"])
 @on_sites(AckPolicy())
 async def test_every_request_can_use_an_acknowledged_revision(sites: Sites, name) -> None:

@@ -27,6 +27,7 @@ async def queue_behind_holder(client):
     return lock, taking
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy())
 async def test_a_policy_counts_however_short_the_wait_was(sites):
     async with sites.client() as client:

@@ -48,7 +48,7 @@ async def holder_dies(sites: Sites) -> None:
     assert now_s() - began_s < TTL_S / 4, "waited for a dead holder"
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [holder_survives, holder_dies])
 def test_only_a_living_holder_keeps_its_lock(script) -> None:
     run_sites(AckPolicy(), script)

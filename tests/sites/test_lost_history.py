@@ -37,7 +37,7 @@ def like_etcd():
     return mock.patch("raft.Node.incarnations", frozenset())
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("writes", "server"), [(BEHIND, like_etcd), (OVERTAKEN, nullcontext)])
 @on_sites(AckPolicy())
 async def test_a_watch_ends(sites, writes, server):
@@ -51,7 +51,7 @@ async def test_a_watch_ends(sites, writes, server):
                 await asyncio.wait_for(anext(events), 60)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [BEHIND, OVERTAKEN])
 @on_sites(AckPolicy())
 async def test_a_copy_is_read_again_even_if_its_watch_had_not_begun(sites, writes):
@@ -76,7 +76,7 @@ async def test_a_copy_that_cannot_be_checked_is_stale(sites):
         await results.aclose()
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [3, OVERTAKEN])
 @on_sites(AckPolicy())
 async def test_the_coordinators_mirror_notices_another_history(sites, writes):
@@ -92,6 +92,7 @@ async def test_the_coordinators_mirror_notices_another_history(sites, writes):
                 await asyncio.wait_for(kv.run(), 60)
 
 
+@pytest.mark.slow
 @on_sites(AckPolicy())
 async def test_a_watch_continues_after_every_member_was_replaced(sites):
     async with sites.client() as client:

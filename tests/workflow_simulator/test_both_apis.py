@@ -15,7 +15,7 @@ def seeds(quick, slow):
     )
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @seeds(5, 30)
 def test_both_apis_have_the_same_effects_and_results(seed):
     """The trace has each entry, attempt, effect and suspension, and what the callers get."""

@@ -67,6 +67,7 @@ def test_a_run_does_not_depend_on_earlier_ones():
     assert first == again != other
 
 
+@pytest.mark.slow
 def test_a_failing_seed_is_printed_with_its_program_and_its_trace(capsys):
     assert main(["--seeds", "0:3", "--plant", "client-gets-claim"]) == 1
     out = capsys.readouterr().out
@@ -83,6 +84,7 @@ def test_an_event_is_late_only_by_the_clocks_of_all_nodes(lag_s, is_late):
     assert any(checks._events(history, "w", record)) == is_late
 
 
+@pytest.mark.slow
 def test_a_restore_is_followed_by_resent_starts_and_by_checks_of_barriers():
     body = [Step("s1", "transaction", has_undo=True), Sleep(1.0), Step("s2", "transaction")]
     for seed in range(SEEDS_MAX):

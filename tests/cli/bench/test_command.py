@@ -171,7 +171,7 @@ def test_without_a_link_delay_the_json_has_none_of_its_fields() -> None:
     assert "link_delay_ms" not in text
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [3, 4, 8, 20])
 def test_noise_passes_for_a_difference_once_in_a_hundred(rounds: int) -> None:
     source = random.Random(0)
@@ -309,6 +309,7 @@ def test_a_hangup_ends_the_run_except_under_nohup(
     assert main(["bench", "--directory", str(tmp_path)]) == status
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("restored_signals")
 def test_a_chart_that_cannot_be_written_is_not_called_an_unfinished_run(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

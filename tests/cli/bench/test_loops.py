@@ -152,6 +152,7 @@ def test_an_overloaded_server_is_not_flattered() -> None:
     assert latency(tally).max_us > 6_000_000
 
 
+@pytest.mark.slow
 @given(
     stalls=st.lists(
         st.tuples(st.floats(0.0, 3.0), st.floats(0.0, 2.0)).map(lambda pair: (pair[0], pair[0] + pair[1])),

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from quorumlog_cli.ui.logs import NODE_ROWS_MAX, ROWS_MAX, SPANS_MAX
 from quorumlog_cli.ui.states import Entry, LinkFault, NodeState, Report, RoleChange
 from quorumlog_cli.ui.timeline import EVENTS_MAX, Timeline, sides
@@ -110,6 +112,7 @@ def test_a_log_that_was_compacted_before_the_first_sample() -> None:
     assert (row["first"], row["last"], row["cells"][0]["state"]) == (1, 9, "compacted")
 
 
+@pytest.mark.slow
 def test_memory_is_bounded() -> None:
     timeline = Timeline()
     for index in range(1, 2 * SPANS_MAX):

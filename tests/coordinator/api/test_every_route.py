@@ -233,6 +233,7 @@ async def test_each_route_needs_its_role() -> None:
                     assert status not in (401, 403), (name, line)
 
 
+@pytest.mark.slow
 @virtually
 async def test_the_examples_get_every_kind_of_success_in_the_openapi_file() -> None:
     """conftest.py compares each response with that file. test_cluster.py and `shop` get the other two."""
@@ -266,6 +267,7 @@ async def test_the_token_of_another_service_learns_and_changes_nothing(token: st
         assert (status["unfinished"], status["participants"]) == (0, [])
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_worker_with_an_unbound_token_stays_in_its_service_and_model() -> None:
     async with shop() as (world, api):

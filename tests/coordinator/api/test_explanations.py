@@ -155,6 +155,7 @@ async def test_a_message_whose_sender_does_not_answer(show, coordinator, soon) -
 FAILS = "02/action, {}: 6 failures in a row, the last one: OSError"
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize(
     ("where", "attention", "follows", "advice"),
     [

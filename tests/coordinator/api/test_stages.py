@@ -21,7 +21,7 @@ async def act(world: World, action: str, seen: dict) -> Answer:
     return await Api(world).ask(OPERATOR, line)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ACTIONS)
 @virtually
 async def test_further_failures_are_no_change_and_a_repeated_request_succeeds(action: str) -> None:

@@ -155,6 +155,7 @@ async def test_filters_as_people_type_them(get, queries) -> None:
     assert queries[2] == queries[3]
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize(
     ("params", "said"),
     [

@@ -11,6 +11,7 @@ from tests.support.coordinator.world import World, virtually
 JAVA = {"subType": "saga"}
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("client", "steps", "results", "status", "waits_s"),
     [

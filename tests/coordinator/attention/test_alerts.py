@@ -84,6 +84,7 @@ async def test_a_notice_that_did_not_arrive_is_retried_with_its_id_also_by_anoth
         assert first.notice_id == second.notice_id
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_cause_that_comes_back_is_notified_again() -> None:
     async with World() as world:
@@ -250,7 +251,7 @@ async def test_retries_back_off_up_to_a_limit_with_jitter(monkeypatch) -> None:
     assert [later - earlier for earlier, later in pairwise(times)] == [15, 15, 30, 60, 120, 240, 450, 450]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "times"),
     [

@@ -55,6 +55,7 @@ async def test_all_that_wait_for_a_participant_that_fails_for_long_need_attentio
         assert await urgent(world.nodes[0]) == []
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_participant_that_nobody_needs_any_more_is_forgotten() -> None:
     async with World() as world:
@@ -125,7 +126,7 @@ async def test_a_transaction_that_ends_during_a_check_is_not_listed() -> None:
         assert not unfinished and not len(attention)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("op", ["action", "then", "msg"])
 @virtually
 async def test_an_unclear_answer_needs_attention_at_once_and_decides_nothing(op: str) -> None:

@@ -21,6 +21,7 @@ class Unsteady(World):
             self.leader = self.nodes[-1]
 
 
+@pytest.mark.slow
 def test_a_participant_gets_all_its_slots_back() -> None:
     """Each call takes a slot of its participant. If an executor loses its epoch, it must return all
     slots. Otherwise, the participant would get fewer calls when this node is the executor again."""
@@ -43,6 +44,7 @@ def test_a_participant_gets_all_its_slots_back() -> None:
 TRANSACTIONS = 100
 
 
+@pytest.mark.slow
 @virtually
 async def test_an_executor_yields_while_it_starts_many_transactions() -> None:
     """The other tasks of its member must run too, above all those for the log."""

@@ -87,6 +87,7 @@ def few_steps_are_long(monkeypatch) -> None:
     monkeypatch.setattr(records, "STEPS_IN_STATE", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "new",
     [
@@ -126,6 +127,7 @@ def test_calls_that_are_retried_or_go_elsewhere_do_not_wait_behind_many_others()
             transaction.calls[key], tried = Call(attempts=1, failures=1), 30
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("event", range(20, 140, 23))
 @virtually
 async def test_another_node_finds_the_settled_calls_in_the_store(event: int) -> None:

@@ -34,6 +34,7 @@ async def restart(world: World, *, is_killed: bool, down_s: int = 0) -> None:
     world.leader = world.nodes[0]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize(("nodes", "may_pack"), [(1, False), (3, True)])
 @virtually
@@ -72,6 +73,7 @@ async def test_nothing_is_written_while_nothing_is_overdue() -> None:
         assert dict(world.disk.items) == before
 
 
+@pytest.mark.slow
 @virtually
 async def test_what_cannot_be_removed_wakes_the_executors_seldom_and_fences_none() -> None:
     async with World(2) as world:

@@ -64,6 +64,7 @@ async def test_a_change_delays_the_removal_of_no_other_transaction() -> None:
         assert [keys.gid_of(key) for key in finished(world)] == ["g7", "new"]
 
 
+@pytest.mark.slow
 @virtually
 async def test_what_must_be_kept_is_not_read_again_and_again() -> None:
     """These began long ago, so they are among the old ones. But they took two minutes."""
@@ -105,6 +106,7 @@ def limit_writes(world: World, is_rejected) -> list[Write]:
     return rejected
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(("text", "fits"), [("x" * 39_000, True), ('"' * 39_000, False)], ids=["x", "quotes"])
 @pytest.mark.parametrize("may_pack", [False, True])
 @virtually
@@ -128,6 +130,7 @@ async def test_large_results_are_removed_and_still_answer_retries(monkeypatch, t
         assert not [key for key in world.disk.items if "/w3" in key]
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_transaction_that_cannot_be_removed_holds_up_no_other() -> None:
     async with World() as world:
@@ -138,7 +141,7 @@ async def test_a_transaction_that_cannot_be_removed_holds_up_no_other() -> None:
         assert [keys.gid_of(key) for key in finished(world)] == ["g7", "new"]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old_form", [False, True])
 @pytest.mark.parametrize("new", [saga, message, tcc, xa])
 @virtually

@@ -46,6 +46,7 @@ async def test_sagas_that_time_out_in_a_wait_queue_leak_no_slot(outage_s: int) -
         assert not any(each.running or each.waiting for each in world.nodes[0].deps.admission.participants())
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_timeout_takes_effect_while_the_circuit_breaker_is_open() -> None:
     async with World() as world:
@@ -83,6 +84,7 @@ async def test_a_call_is_retried_while_another_one_takes_long() -> None:
         assert world.participants.count("g") == {"02/action": 2}
 
 
+@pytest.mark.slow
 @virtually
 async def test_an_operator_does_not_wait_for_the_backoff() -> None:
     async with World() as world:

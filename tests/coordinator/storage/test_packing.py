@@ -181,6 +181,7 @@ async def test_a_removed_id_takes_under_100_bytes_and_no_key() -> None:
         assert {gid for gid, *_ in world.participants.calls} == {"first"}
 
 
+@pytest.mark.slow
 @virtually
 async def test_nodes_may_remove_the_same_transactions_at_once() -> None:
     gids = uuids(300)

@@ -94,7 +94,7 @@ def test_all_matches_in_order(kinds, is_model_index_complete, conditions):
         assert run_virtually(all_pages(kv, query, transactions)) == [gid for _, gid in expected]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("newest_first", [True, False])
 @pytest.mark.parametrize(
     "conditions", [{"service": "shop"}, {"scope": Scope("shop")}, {"model": "saga", "status": Status.FAILED}]
@@ -121,6 +121,7 @@ def test_a_bounded_search_reads_little_however_rare_its_results_are(monkeypatch,
     assert [each.gid for each in found] == [wanted.gid]
 
 
+@pytest.mark.sampled(cases=18)
 @pytest.mark.parametrize("limit", [1, 3, 100])
 @pytest.mark.parametrize("conditions", [{}, {"status": Status.SUCCEED}, {"since_unix_ms": 1}])
 @pytest.mark.parametrize("prefix", ["a", "a-1", "a/", "a%", "ä", "c"])
@@ -133,7 +134,7 @@ def test_a_search_by_the_beginning_of_the_id(prefix, conditions, limit):
     assert conditions or prefix not in gids or found[0] == prefix
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "conditions",
     [
@@ -152,6 +153,7 @@ def test_a_search_by_prefix_or_time_reads_little_but_its_results(conditions):
     assert len(page.transactions) == 10 and kv.read < 50
 
 
+@pytest.mark.slow
 def test_a_search_reads_little_but_its_results():
     transactions = [one(number, "msg", Status.SUCCEED) for number in range(3000)]
     transactions[1500] = one(1500, "saga", Status.SUCCEED, ("a",))

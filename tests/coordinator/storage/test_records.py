@@ -116,12 +116,14 @@ async def written_by(steps: int, **options) -> int:
     return count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("concurrent", [False, True])
 def test_a_long_saga_writes_in_proportion_to_its_length(concurrent: bool) -> None:
     short, long = (run_virtually(written_by(steps, concurrent=concurrent)) for steps in (50, 500))
     assert long < 12 * short
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_long_saga_survives_its_executor_and_an_operator() -> None:
     """Every node can read it at any time. In the end, it is stored as any other."""

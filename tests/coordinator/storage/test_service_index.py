@@ -41,7 +41,7 @@ def search(kv: KV, query: Query) -> set[int]:
         query = replace(query, cursor=page.next_cursor)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("newest_first", [True, False])
 @pytest.mark.parametrize(
     "conditions", [{"service": "shop"}, {"scope": Scope("shop")}, {"service": "shop", "limit": 2}]

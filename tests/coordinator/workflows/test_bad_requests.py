@@ -92,6 +92,7 @@ async def test_odd_commands(name: str) -> None:
     await check_commands(variants(COMMANDS[name]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["done", *(pytest.param(kind, marks=pytest.mark.slow) for kind in [*ENTRIES][1:])]
 )

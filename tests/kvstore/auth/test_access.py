@@ -108,6 +108,7 @@ def test_the_direct_path_serves_users(request, monkeypatch: pytest.MonkeyPatch, 
     assert keys_of(server.call("ada", "KV/Range", pb.RangeRequest(key=b"a/1"))) == [b"a/1"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     "op",
     [
@@ -208,6 +209,7 @@ def twins(tmp_path_factory: pytest.TempPathFactory):
         yield full, bare, PageCache()
 
 
+@pytest.mark.slow
 @given(st.lists(strategies.ranges(), min_size=5, max_size=5))
 def test_a_range_treats_hidden_keys_as_missing(twins, requests: list[pb.RangeRequest]) -> None:
     full, bare, pages = twins
@@ -232,6 +234,7 @@ def test_a_watch_skips_reserved_keys(server: Server) -> None:
 # -- changes, and members that lag ---------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=2)
 @BOTH_PATHS
 @pytest.mark.parametrize(
     "call", [("KV/Put", put(b"a/1")), ("KV/Range", pb.RangeRequest(key=b"a/1"))], ids=["put", "get"]

@@ -93,6 +93,7 @@ def test_asking_for_a_lease_before_it_exists_does_not_count_as_renewing_it(serve
         assert renew(9) == INVALID
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("earlier", [[], [new_password("ada")]], ids=["same password", "new password"])
 @pytest.mark.parametrize(
     ("changes", "refusal"),

@@ -49,6 +49,7 @@ def kinds(report: Report) -> set[str]:
     return {violation.kind for violation in report.violations}
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.sampled_from([0.0, 0.15]))
 def test_right_histories_pass_every_check(seed: int, lost_share: float) -> None:
     run = random_run(random.Random(seed), LENGTH, lost_share)

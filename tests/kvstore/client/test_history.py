@@ -79,6 +79,7 @@ async def test_more_revisions_than_etcd_sends_at_once(client: Client, key: str, 
     assert values == [b"%d" % number for number in range(count - 1)] + [b""]
 
 
+@pytest.mark.slow
 async def test_large_responses_come_in_fragments(
     client: Client, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,6 +90,7 @@ async def test_large_responses_come_in_fragments(
     assert [kind for kind, _, _ in await listed(client.history_prefix(key))] == ["PUT"] * 5 + ["DELETE"] * 5
 
 
+@pytest.mark.slow
 async def test_it_says_up_to_where_it_is_compacted(client: Client, key: str) -> None:
     await client.put(key, "compacted")
     kept = (await client.put(key, "kept")).header.revision

@@ -52,6 +52,7 @@ except Unavailable:
 """Leaves its clients open."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "output"),
     [

@@ -68,6 +68,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("change", CHANGES)
 def test_it_runs_again_if_and_only_if_what_it_read_has_changed(blocking, key, read, change):
@@ -205,6 +206,7 @@ TOO_LARGE = {
 }
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("message", TOO_LARGE)
 def test_a_transaction_beyond_the_limits_says_so(blocking, key, message):
     for numbers in range(100), range(100, 129):

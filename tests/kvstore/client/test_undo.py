@@ -138,7 +138,7 @@ async def test_nor_is_one_that_changes_after_the_check(client: Client, key: str,
     assert await contents(client, key) == {"001": b"raced"} | ({"000": b"v"} if skip_changed else {})
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "size", "txns"), [(128, 1, 1), (129, 1, 2), (3, 500_000, 1), (4, 500_000, 2)]
 )
@@ -196,6 +196,7 @@ async def test_a_txn_that_lost_a_race_and_missed_the_ack_policy_is_not_counted(
     assert (done.undone, done.changed.count) == (0, 1)
 
 
+@pytest.mark.slow
 async def test_a_server_with_lower_limits_gets_smaller_txns(tmp_path: Path) -> None:
     server = LocalServer(str(tmp_path), ApiSettings(max_txn_ops=8))
     try:
@@ -370,6 +371,7 @@ async def test_rewrites_with_a_ttl_can_be_undone(client: Client, key: str) -> No
     assert (now.value, now.lease) == (first.value, first.lease)
 
 
+@pytest.mark.slow
 async def test_a_large_undo_can_be_taken_back(client: Client, key: str) -> None:
     done = await client.undo(await filled_and_deleted(client, key, 130))
     back = await client.undo_to(done.first_revision - 1, prefix=key)
@@ -387,6 +389,7 @@ async def test_scattered_changes_are_read_in_runs(client: Client, key: str) -> N
     assert [len(run) async for run in runs] == [50]
 
 
+@pytest.mark.slow
 async def test_it_gives_up_on_a_key_that_is_rewritten_without_end(client: Client, key: str) -> None:
     async def rewrite_first(request: Txn, **options):
         await client.put(key, "same")

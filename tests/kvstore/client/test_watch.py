@@ -142,6 +142,7 @@ async def test_a_watch_tells_when_changes_may_be_missing(endpoint: str, key: str
             assert [(await anext(events)).kind for _ in range(2)] == ["STALE", "CURRENT"]
 
 
+@pytest.mark.slow
 async def test_a_watch_is_current_when_it_has_told_what_was_missing(ours: str, key: str) -> None:
     async with Client(ours) as writer, Relay(int(ours.rpartition(":")[2])) as relay:
         start = (await writer.put(key, "0")).header.revision

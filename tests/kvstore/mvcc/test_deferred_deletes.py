@@ -153,6 +153,7 @@ async def test_applying_it_costs_the_same_whatever_its_size(store: Store, keys: 
     assert await deleted(store, result) == keys
 
 
+@pytest.mark.slow
 def test_the_slices_that_follow_are_bounded(store: Store) -> None:
     filled(store)
     fill(store, DELETE_ALL, PutRequest(key=b"other"))
@@ -168,6 +169,7 @@ def test_the_slices_that_follow_are_bounded(store: Store) -> None:
     assert len(store.sweep_slice().removed) == deletes.SLICE_KEYS_MAX
 
 
+@pytest.mark.slow
 def test_a_slice_steps_over_long_histories(store: Store) -> None:
     """There are many keys that were not alive, and many versions. Still the work of a slice is limited, and
     it makes progress."""
@@ -223,6 +225,7 @@ async def test_large_values_are_not_all_read_to_find_that_they_are_few(store: St
     assert await deleted(store, result) == 30
 
 
+@pytest.mark.slow
 async def test_a_repeated_delete_does_not_scan_deleted_records(store: Store) -> None:
     """It finds what was written in between, and reads nothing else."""
     filled(store)
@@ -255,6 +258,7 @@ def test_what_a_txn_put_after_its_delete_is_found(store: Store, slices: int) -> 
     assert isinstance(result, DeleteRangeResponse) and result.deleted == 1
 
 
+@pytest.mark.slow
 async def test_too_many_at_once_wait_for_the_background_work(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -378,6 +382,7 @@ async def test_a_failed_count_still_says_that_the_delete_was_applied(store: Stor
     other.close()
 
 
+@pytest.mark.slow
 async def test_only_recent_counts_are_kept(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.DELETE_COUNTS_MAX", 2)
     late = []
@@ -420,6 +425,7 @@ async def test_a_crash_at_every_slice(store: Store, tmp_path: Path) -> None:
         each.close()
 
 
+@pytest.mark.slow
 async def test_compaction_waits_for_it(store: Store) -> None:
     filled(store, 2000)
     revision = store.revision
@@ -465,6 +471,7 @@ class BytesPutBatch:
         self._batch.put(record, value)
 
 
+@pytest.mark.slow
 async def test_on_a_full_disk_it_needs_no_space_for_tombstones(store: Store) -> None:
     """They wait for space, or for a compaction that makes them superfluous."""
     filled(store, 3000)
@@ -499,6 +506,7 @@ async def test_tombstones_are_written_once_there_is_space(store: Store) -> None:
     await until(lambda: tombstones(store, store.revision) == 1000)
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("slices", [0, 1, 5, 8])
 async def test_a_compaction_in_the_middle_of_the_tombstones(store: Store, slices: int) -> None:
     """Those that were written go, too. A watch from this revision on gets all events, or learns that it
@@ -545,6 +553,7 @@ async def test_the_background_work_does_it_by_itself(store: Store) -> None:
     assert stored_keys(store) == 0 and not list(store._db.iterator(prefix=META_RANGE_TOMBSTONE))
 
 
+@pytest.mark.slow
 async def test_tombstones_are_flushed_before_they_fill_the_memory(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ def test_puts_do_not_scan_the_deleted_keys_of_leases(tmp_path):
         assert raw.iterator.call_count + raw.raw_iterator.call_count == 2
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("limit", [None, (exact_ranges, "ADDED_MAX"), (known_keys, "INDEX_BYTES_MAX")])
 @pytest.mark.parametrize("seed", range(3))
 def test_keys_from_before_and_after_the_start_count(tmp_path, monkeypatch, seed, limit):

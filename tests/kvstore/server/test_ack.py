@@ -118,6 +118,7 @@ def test_a_write_may_ask_for_more(server: LocalServer, client: Client) -> None:
     ]
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize(
     "metadata",
     [

@@ -61,6 +61,7 @@ def may_crash_etcd(request: Any) -> bool:
     return any(start <= key and (key < end or end == b"\0") for key in kept for start, end in deleted)
 
 
+@pytest.mark.slow
 @TWINS
 @given(
     requests=st.lists(
@@ -248,7 +249,7 @@ def compare_hashes(pair: Pair, revision: int, bounds: Container[int]) -> None:
         assert ours.compact_revision == theirs.compact_revision, revision
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("physical", [False, True])
 def test_compaction(pair: Pair, physical: bool) -> None:
     """Below, at and above the bound, with each kind of read, and before the first compaction."""

@@ -132,6 +132,7 @@ def test_an_addition_that_is_repeated_has_the_same_id(three: LocalServer, client
     assert client.call("Cluster/MemberAdd", request).member.ID != three.replica.changes[0][1]
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize(
     "urls",
     [
@@ -250,6 +251,7 @@ REFUSALS = [
 ]
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize(("refusal", "code", "text"), REFUSALS, ids=lambda value: str(value)[:25])
 def test_what_the_log_refuses(
     three: LocalServer, client: Client, refusal: ChangeRefusal, code: str, text: str

@@ -150,6 +150,7 @@ async def test_on_a_full_disk_locks_and_elections_put_nothing(member: Member) ->
     assert not await member.ask("/v3electionpb.Election/Proclaim", proclaim)
 
 
+@pytest.mark.slow
 async def test_a_delete_is_refused_only_if_it_needs_much_space_at_once(member: Member) -> None:
     """In a txn, or with prev_kv, all tombstones are written before the answer."""
     filled(member.store, 5000)

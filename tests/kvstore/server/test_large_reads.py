@@ -43,6 +43,7 @@ def stream(methods, request):
     return answer_stream(methods[KV + "RangeStream"], LocalCall(request.SerializeToString()))
 
 
+@pytest.mark.sampled(cases=8)
 @pytest.mark.parametrize(
     "read",
     [
@@ -87,7 +88,7 @@ class LittleMemory(GrpcServerSettings):
         return [*super().options(), ("ngrpc.max_connection_bytes", 3 * MIB)]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "read", "values"),
     [

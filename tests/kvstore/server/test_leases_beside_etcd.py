@@ -140,6 +140,7 @@ STEPS = {
 }
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("name", STEPS)
 def test_keys_with_leases(pair: Pair, name: str) -> None:
     """Also what is left when one of the leases is revoked, at which revision, and what was there before."""

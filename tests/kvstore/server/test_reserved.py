@@ -89,6 +89,7 @@ async def test_locks_and_elections_cannot_reach_the_prefix(server, client):
     assert server.store.revision == revision
 
 
+@pytest.mark.slow
 async def test_a_range_spares_the_prefix(client):
     bounds = [b"a", b"r.\xff", b"r/", b"r/b", b"r0", b"z"]
     for start, end in product(bounds, [*bounds, b"\0"]):

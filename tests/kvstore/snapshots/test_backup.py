@@ -118,7 +118,7 @@ async def test_a_backup_is_one_state_while_writes_go_on(store: Store, tmp_path: 
     copy.close()
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("in_txn", [True, False])
 async def test_large_deletes_are_in_it_whole_or_not_at_all(
     store: Store, tmp_path: Path, in_txn: bool
@@ -173,6 +173,7 @@ async def test_own_records_stay_behind(store: Store, tmp_path: Path) -> None:
     assert (header.revision, header.compact_revision) == (store.revision, 200)
 
 
+@pytest.mark.slow
 async def test_a_restored_state_can_be_backed_up_and_restored(store: Store, tmp_path: Path) -> None:
     fill(store)
     first = await taken(store)

@@ -228,6 +228,7 @@ def test_files_are_private_and_synced_as_they_arrive(sender, other, monkeypatch)
 # -- refusals
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("suffix", ["", ".log", ".ldb", ".values"])
 def test_a_flipped_bit_is_never_copied(sender, other, suffix):
     """It is refused, or has hit bytes that change no answer, such as a table's filter or padding."""

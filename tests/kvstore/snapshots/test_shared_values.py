@@ -116,7 +116,7 @@ async def test_both_versions_convert_to_etcds_format_and_back(upgraded: Store, t
         assert data_records(copy) == data_records(upgraded) and copy.format == 5
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_compacted", [False, True])
 async def test_copies_during_the_removal_of_deleted_keys(
     upgraded: Store, other: Store, is_compacted: bool

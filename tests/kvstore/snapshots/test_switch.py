@@ -115,6 +115,7 @@ async def test_a_restore_takes_no_long_turn_of_the_loop(
     monkeypatch.undo()
 
 
+@pytest.mark.slow
 async def test_the_background_work_goes_on_in_the_new_state(
     store: Store, other: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -352,6 +353,7 @@ def test_nothing_is_begun_in_a_closed_store(tmp_path: Path) -> None:
 # -- shutdown during a switch
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("stage", ["begun", "written", "finished", "committed"])
 async def test_a_store_that_is_closed_in_the_middle(tmp_path: Path, other: Store, stage: str) -> None:
     store = Store(str(tmp_path / "closing"))
@@ -405,6 +407,7 @@ async def test_a_store_that_is_closed_while_the_sink_works(
     assert slots(store) == ["slot-000001"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("paused_everywhere")
 async def test_a_store_that_is_closed_while_an_old_state_is_read(tmp_path: Path, other: Store) -> None:
     store = Store(str(tmp_path / "closing"))

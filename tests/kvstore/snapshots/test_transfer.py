@@ -68,7 +68,7 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- the same state
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("slices", [0, 3, 1000], ids=["unswept", "half swept", "swept"])
 async def test_history_and_its_removal_go_along(
     store: Store, other: Store, monkeypatch: pytest.MonkeyPatch, slices: int
@@ -104,7 +104,7 @@ async def test_history_and_its_removal_go_along(
     assert records(other) == records(store)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("slices", [0, 2, 20])
 async def test_the_receiver_removes_deleted_records(store: Store, other: Store, slices: int) -> None:
     filled(store, 2000)
@@ -122,6 +122,7 @@ async def test_the_receiver_removes_deleted_records(store: Store, other: Store, 
     assert await seen(other) == await seen(store)
 
 
+@pytest.mark.slow
 async def test_an_unfinished_large_delete_is_left_out(store: Store, other: Store) -> None:
     """At every pause the sent state is that before the command, and the same command has the same effect
     there."""
@@ -437,6 +438,7 @@ BAD_RECORDS = {
 }
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize("name", BAD_RECORDS)
 def test_records_that_are_no_state_are_refused(store: Store, name: str) -> None:
     fill(store, PutRequest(key=b"kept"))

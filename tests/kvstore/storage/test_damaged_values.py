@@ -33,6 +33,7 @@ def lying(state: Path) -> int:
     return max((p.read_bytes().count(MARK) for p in state.rglob("*") if p.is_file()), default=0)
 
 
+@pytest.mark.slow
 async def test_a_state_that_nobody_can_rebuild_is_not_removed(tmp_path: Path) -> None:
     config = config_for(tmp_path / "data")
     state = tmp_path / "data" / "state"

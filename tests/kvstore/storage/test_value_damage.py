@@ -239,6 +239,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.sampled(cases=8)
 @pytest.mark.usefixtures("each_implementation")
 @pytest.mark.parametrize("name", COMMANDS)
 async def test_a_command_waits_for_the_value_and_has_the_same_result_everywhere(store, other, name):
@@ -264,7 +265,7 @@ async def test_a_command_waits_for_the_value_and_has_the_same_result_everywhere(
     assert records(store) == records(other) and store.damage.awaited is None
 
 
-@pytest.mark.sampled(cases=14)
+@pytest.mark.sampled(cases=7)
 @pytest.mark.usefixtures("each_implementation")
 @pytest.mark.parametrize("situation", ["usual", "no index", "watched"])
 @pytest.mark.parametrize(
@@ -326,7 +327,7 @@ def random_command(random, requests, number):
     return wrap_in_session([tag(number)], command) if pick < 0.5 else command
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_random_commands_have_the_same_results_whichever_values_are_damaged(
     tmp_path, monkeypatch, seed

@@ -124,6 +124,7 @@ async def test_a_wrong_copy_is_not_accepted(cluster):
     assert await content(cluster.stores[1]) == VALUES
 
 
+@pytest.mark.slow
 async def test_a_member_that_has_missed_the_last_copy_rebuilds_its_state(cluster):
     await cluster.forget_log()
     await cluster.stop(3)
@@ -197,6 +198,7 @@ async def test_a_corrupt_table_is_given_up_only_once_a_majority_is_intact(cluste
     await until(lambda: isinstance(cluster.stores[3]._failure, StateCorrupt))
 
 
+@pytest.mark.slow
 async def test_a_damaged_state_makes_way_for_a_snapshot_once_a_majority_is_intact(cluster, caplog):
     await cluster.forget_log()
     cluster.stores[3].mark_corrupt("a table is corrupt")

@@ -115,6 +115,7 @@ async def fake(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeCoordinator
         yield fake
 
 
+@pytest.mark.sampled(cases=3)
 @everywhere
 @pytest.mark.parametrize(
     ("errors", "statuses", "booked"),
@@ -171,6 +172,7 @@ def test_a_refusal_after_a_caught_error(theatre: Theatre) -> None:
     assert (theatre.ask(work), theatre.ask(theatre.book), theatre.state()) == (409, 409, ([], []))
 
 
+@pytest.mark.sampled(cases=3)
 @everywhere
 @pytest.mark.parametrize("how", ["catches", "set_rollback", "closes"])
 def test_what_django_rolls_back_is_not_done(theatre: Theatre, how: str) -> None:

@@ -235,6 +235,7 @@ def schemas(site):
     site.execute("DROP SCHEMA acme, shop CASCADE")
 
 
+@pytest.mark.sampled(cases=2)
 @on("postgresql")
 @pytest.mark.parametrize(
     ("path", "privileges", "own"),

@@ -46,7 +46,7 @@ from tests.support.servers import Mariadb, Postgres, Server
 with_each_source = pytest.mark.parametrize("shop", sources(*SOURCES), indirect=True)
 
 
-@pytest.mark.sampled(cases=4)
+@pytest.mark.sampled(cases=2)
 @with_each_source
 async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: FakeCoordinator) -> None:
     assert await shop.call("action") == 200
@@ -72,7 +72,7 @@ async def test_a_branch_with_a_listener_for_after_commit_is_refused(shop: Shop) 
     assert (shop.server.prepared(), shop.balance(), receipts) == ([], 100, [])
 
 
-@pytest.mark.sampled(cases=5)
+@pytest.mark.sampled(cases=2)
 @with_each_source
 async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
     assert await shop.call("action") == 200
@@ -83,6 +83,7 @@ async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
     assert await shop.call("action") == 409, "the same call has come twice, and nobody would end its work"
 
 
+@pytest.mark.sampled(cases=2)
 @with_each_source
 async def test_a_branch_that_was_reported_as_lost_stays_lost(shop: Shop) -> None:
     """An operator applies its work by hand, so a late action and a retry must not do that too."""
@@ -92,6 +93,7 @@ async def test_a_branch_that_was_reported_as_lost_stays_lost(shop: Shop) -> None
     assert (await shop.call("rollback"), shop.server.prepared(), shop.balance()) == (200, [], 100)
 
 
+@pytest.mark.sampled(cases=2)
 @with_each_source
 async def test_any_exception_undoes_the_work(shop: Shop) -> None:
     def fail(handle: Any) -> None:
@@ -262,7 +264,7 @@ class Fate:
             raise Death
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Postgres, Mariadb, SLOW_MYSQL])
 async def test_a_service_dies_at_each_statement(
     kind: type[Server], servers: Any, coordinator: FakeCoordinator

@@ -228,6 +228,7 @@ def _callers_connection(source: Any) -> Iterator[tuple[Any, Any]]:
 CALLERS = ("mysql pymysql", "mysql mysqlclient", "mysql connector", "mysql engine", "mysql django")
 
 
+@pytest.mark.sampled(cases=2)
 @shops("pymysql", "mariadb engine", "mariadb django", *CALLERS)
 @pytest.mark.parametrize("variable", ["wait_timeout", "innodb_lock_wait_timeout", "lock_wait_timeout"])
 async def test_the_callers_session_stays_as_it_was(shop: Shop, variable: str) -> None:

@@ -121,6 +121,7 @@ async def test_a_message_of_release_0_10_0_keeps_its_url(account: Account) -> No
     assert account.paid() == [1]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("reverses", [False, True])
 async def test_a_change_of_reverse_or_of_the_form_repeats_nothing(
     account: Account, form: dict, reverses
@@ -156,7 +157,7 @@ async def test_two_topics_under_one_name_keep_their_own_handlers(account: Accoun
     assert outbox.find(account.connect, "m1", consumer="account")[0].url == shown
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 async def test_failures_are_logged_once_and_refusals_are_not(account: Account, form: dict, caplog) -> None:
     await consume(account, record(1, "refuse"), **form)
     assert not caplog.text
@@ -199,6 +200,7 @@ async def test_it_takes_over_from_a_consumer_that_was_written_by_hand(account: A
     assert account.paid() == [2]
 
 
+@pytest.mark.slow
 async def test_unreadable_messages_are_kept_and_block_only_their_keys(account: Account, caplog) -> None:
     bodies = [b"\xff\x00", b"{", b"[" * 100_000, b'"' + b"x" * (1 << 20) + b'"']
     bad = [record(number, key=b"k%d" % number, body=body) for number, body in enumerate(bodies)]

@@ -100,6 +100,7 @@ async def test_each_call_gets_the_headers_of_its_own_url(
     assert "secret" not in str(producer.select("SELECT * FROM quorumlog_outbox")) + caplog.text
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("url", "setting", "address"),
     [

@@ -35,7 +35,7 @@ __all__ = ["account", "shares", "sizes"]
 in_both_modes = pytest.mark.usefixtures("shares")
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [1, 7, 80])
 async def test_messages_keep_the_order_of_their_keys(account, shares, sizes, keys):
     await consume(account, *orders(80, keys, m40="refuse", m50="fail"), function=account.pay, concurrency=8)
@@ -72,6 +72,7 @@ async def test_by_default_a_message_sees_the_commits_and_none_of_the_state_of_ea
     assert len(set(connections)) == 20
 
 
+@pytest.mark.slow
 @in_both_modes
 async def test_a_message_that_fails_once_is_not_overtaken(account):
     errors = [OSError("outage")]
@@ -85,6 +86,7 @@ async def test_a_message_that_fails_once_is_not_overtaken(account):
     assert account.paid() == list(range(40))
 
 
+@pytest.mark.slow
 @in_both_modes
 async def test_without_reverse_a_refusal_is_retried_and_blocks_only_its_key(account):
     async with consuming(account, Reader(*orders(40, 2, m21="refuse")), function=account.pay, reverses=False):
@@ -93,6 +95,7 @@ async def test_without_reverse_a_refusal_is_retried_and_blocks_only_its_key(acco
     assert (stuck.id, stuck.reason, stuck.behind) == ("m21@account", "refused: 余额不足", 9)
 
 
+@pytest.mark.slow
 async def test_a_batch_ends_when_its_time_is_up(account, sizes, monkeypatch):
     monkeypatch.setattr(handlers, "BATCH_S_MAX", 0.0)
     visible = []
@@ -105,7 +108,7 @@ async def test_a_batch_ends_when_its_time_is_up(account, sizes, monkeypatch):
     assert visible == list(range(30)) and sizes
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @in_both_modes
 async def test_a_commit_that_fails_counts_only_against_its_cause(account):
     def connect(opened=account.connect):
@@ -139,6 +142,7 @@ async def test_an_error_of_the_database_in_a_batch_is_not_counted(account, sizes
     assert (account.paid(), len(account.payloads)) == (list(range(40)), 41)
 
 
+@pytest.mark.slow
 @in_both_modes
 async def test_a_database_that_cannot_be_reached_counts_against_no_message(account, monkeypatch):
     monkeypatch.setattr("quorumlog._protocol.circuit_breaker.BACKOFF_S_MAX", 0.05)
@@ -153,6 +157,7 @@ async def test_a_database_that_cannot_be_reached_counts_against_no_message(accou
     assert (sorted(account.paid()), errors) == (list(range(10)), [])
 
 
+@pytest.mark.slow
 async def test_a_message_that_is_being_given_up_joins_no_batch(account, sizes):
     await consume(account, *orders(9, 9), function=account.pay)
     for table in ("paid", "dtm_barrier"):
@@ -167,7 +172,7 @@ async def test_a_message_that_is_being_given_up_joins_no_batch(account, sizes):
     assert (list(account.reversals), 4 in account.paid(), max(sizes)) == ([4], False, 4)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @in_both_modes
 @pytest.mark.parametrize("number", [0, 30])
 @pytest.mark.parametrize("then", ["commit", "commit and fail", "rollback"])
@@ -236,6 +241,7 @@ async def test_a_payload_that_does_not_fit_is_logged_with_its_fields_and_no_valu
     assert account.states() == ["waiting"] * 3
 
 
+@pytest.mark.slow
 @in_both_modes
 async def test_a_payload_that_only_the_next_deploy_knows_is_not_reversed(account):
     def old_pay(cursor, order: Basket):
@@ -247,6 +253,7 @@ async def test_a_payload_that_only_the_next_deploy_knows_is_not_reversed(account
     assert (sorted(account.paid()), account.reversals) == (list(range(6)), {})
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("statements", "counts"),
     [
@@ -283,7 +290,7 @@ async def test_headers_that_no_column_holds_make_a_message_unreadable(account):
     assert "its headers need over" in account.status().stuck[0].reason
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 async def test_an_asynchronous_function(account, tmp_path, shares, sizes):
     async def pay(connection, order):
         await connection.execute(text("INSERT INTO paid VALUES (:n, :n)"), {"n": order[0]})
@@ -294,7 +301,7 @@ async def test_an_asynchronous_function(account, tmp_path, shares, sizes):
     assert account.paid() == list(range(40)) and bool(sizes) == shares
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @in_both_modes
 async def test_a_function_that_raises_a_cancellation_fails_only_its_own_message(account, tmp_path):
     async def pay(connection, order):

@@ -58,7 +58,7 @@ async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker
     assert consumer.effects() == [1, 2, 3]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [None, "MSG_SIZE_TOO_LARGE"])
 async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
     producer: Producer, mock: MockKafka, monkeypatch: pytest.MonkeyPatch, error: str | None

@@ -19,6 +19,7 @@ from tests.support.servers.kafka import PRODUCE
 __all__ = ["account", "mock"]
 
 
+@pytest.mark.slow
 async def test_each_kind_of_failure_is_logged_once_with_its_traceback_and_its_place(account, caplog):
     def parse(text):
         return json.loads(text)
@@ -59,6 +60,7 @@ async def test_a_consumer_reports_a_broker_that_is_down_until_it_returns(account
     assert consumer.problem() == "it is not running"
 
 
+@pytest.mark.slow
 async def test_a_relay_reports_a_broker_that_takes_nothing(producer):
     producer.add("kafka://orders", [1])
     settings = {"bootstrap.servers": f"127.0.0.1:{free_port()}"} | QUIET
@@ -66,6 +68,7 @@ async def test_a_relay_reports_a_broker_that_takes_nothing(producer):
         await until(lambda: relay.problem().startswith("the broker has not taken the last message: kafka://"))
 
 
+@pytest.mark.slow
 async def test_a_message_that_is_too_large_is_no_problem_of_the_relay(producer, mock):
     mock.fail(PRODUCE, kafka.KafkaError.MSG_SIZE_TOO_LARGE, times=1000)
     producer.add("kafka://orders", [1])
@@ -102,6 +105,7 @@ async def test_it_reports_that_no_thread_is_free(account):
         await until(lambda: not consumer.problem())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("concurrency", [1, 8])
 async def test_a_message_that_keeps_ending_the_process_is_left_as_the_only_one_stuck(
     account, concurrency, monkeypatch

@@ -21,7 +21,7 @@ OUTAGES = {
 }
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", OUTAGES)
 @virtually
 async def test_a_backlog_costs_a_few_probes_and_drains_at_once(monkeypatch, tmp_path, failure):
@@ -45,7 +45,7 @@ async def test_a_single_deferred_message_backs_off_too(monkeypatch, tmp_path):
         assert 1 <= await world.calls_within(30) <= 3
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [500, 503])
 @virtually
 async def test_messages_that_fail_for_their_data_hold_up_no_other(monkeypatch, tmp_path, status):

@@ -93,6 +93,7 @@ async def test_how_many_calls_a_participant_gets_at_once(account, concurrency, p
     assert (sorted(paid) if concurrency else paid) == list(range(24))
 
 
+@pytest.mark.slow
 async def test_a_retry_waits_for_the_call_that_another_process_makes(account, monkeypatch):
     async def pay(request):
         calls.append(number := (await request.json())[0])
@@ -161,7 +162,7 @@ async def test_a_participant_that_is_down_changes_no_order_and_reverses_nothing(
     assert account.paid() == list(range(9))
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", ["to connect", "to begin"])
 async def test_an_outage_of_a_participants_database_changes_no_order(account, fails):
     def connect():
@@ -217,6 +218,7 @@ async def test_failing_retries_leave_as_much_time_to_other_messages(account, mon
         await until(lambda: len(account.payloads) > retried)
 
 
+@pytest.mark.slow
 async def test_a_key_that_is_in_several_partitions_keeps_its_order_and_theirs(account):
     random = Random(1)
     records = [record(n, key=b"k%d" % random.randrange(4), partition=random.randrange(3)) for n in range(40)]
@@ -225,7 +227,7 @@ async def test_a_key_that_is_in_several_partitions_keeps_its_order_and_theirs(ac
         assert sorted(account.paid(), key=part) == sorted(range(40), key=part)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 async def test_rows_without_a_partition_keep_their_place(account, form):
     records = mixed(30)
     for start in range(0, 30, 5):
@@ -263,6 +265,7 @@ async def test_a_key_that_an_operator_unblocks_does_not_wait_for_the_sweep(accou
     assert account.paid() == [2, 1, 3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["the rows", "the position"])
 async def test_the_order_outlasts_a_clean_up(account, loss):
     records = mixed(40)
@@ -292,6 +295,7 @@ async def run(account, reader, waiting, **options):
         await until(lambda: not reader.pending and account.status().waiting == waiting)
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("concurrency", [1, 8])
 @pytest.mark.parametrize(("wrong", "right"), [("", "id"), ("di", "id"), ("id", "")])
 async def test_a_corrected_id_header_delivers_each_message_once(account, wrong, right, concurrency):
@@ -310,6 +314,7 @@ async def test_a_corrected_id_header_delivers_each_message_once(account, wrong, 
     assert account.states() == ["sent"] * 4
 
 
+@pytest.mark.slow
 async def test_messages_that_were_skipped_as_unreadable_run_in_their_order(account, monkeypatch):
     monkeypatch.setattr(scanner, "PAGE_ROWS", 2)  # it finds them in the order of their keys
     unreadable = [record(n, key=b"k%d" % (9 - n), id=b"", headers={"id": f"m{n}"}) for n in range(8)]

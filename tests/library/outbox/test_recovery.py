@@ -16,6 +16,7 @@ REFUSE = "CREATE TRIGGER refuse BEFORE {} ON quorumlog_outbox WHEN {} BEGIN SELE
 UNREADABLE = "UPDATE quorumlog_outbox SET {} = CAST(x'736563726574ff' AS TEXT) WHERE number = 1"
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     "damage",
     [

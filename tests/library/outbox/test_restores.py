@@ -67,7 +67,7 @@ def notes(world: World, gid: str) -> list[str]:
     return [entry["data"].strip('"') for chunk in chunks for entry in chunk if entry["kind"] == "message"]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("server", [None, Postgres, Mariadb])
 async def test_only_workflows_that_lack_something_are_held(producer, servers, server, caplog, monkeypatch):
     monkeypatch.setattr(loop, "PAGE_ROWS", 2)

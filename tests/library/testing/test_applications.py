@@ -167,6 +167,7 @@ def test_a_lifespan_dependencies_and_routes_with_def(connect) -> None:
     assert log == ["startup", ("shutdown", True)]
 
 
+@pytest.mark.slow
 def test_the_errors_of_an_application_reach_the_test() -> None:
     @asynccontextmanager
     async def lifespan(app):

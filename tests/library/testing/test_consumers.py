@@ -118,6 +118,7 @@ def test_what_a_consumer_adds_is_delivered(shop) -> None:
     assert shop.notes() == [3]
 
 
+@pytest.mark.slow
 def test_a_message_that_nobody_consumes(shop) -> None:
     setup = {"start": partial(shop.send, 1), "outbox": shop.connect, "fresh": shop.fresh}
     run_once(services={TOPIC: []}, **setup)

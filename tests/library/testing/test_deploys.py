@@ -119,6 +119,7 @@ def slow(*values: object):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "changes"),
     [
@@ -161,7 +162,7 @@ STUCK = {
 }
 
 
-@pytest.mark.sampled(cases=4)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(("body", "changes", "place", "cause", "hint"), STUCK.values(), ids=STUCK)
 def test_a_stuck_workflow_is_reported(deploy, body, changes, place: str, cause: str, hint: str) -> None:
     with pytest.raises(AssertionError, match=r"^After this deploy, a workflow would get stuck") as error:
@@ -195,6 +196,7 @@ def test_the_result_of_a_finished_workflow_must_stay_readable(deploy) -> None:
         deploy(WAITS, {"int) -> int": "int) -> Receipt", "return kilos": "return Receipt(kilos)"})
 
 
+@pytest.mark.slow
 def test_check_gets_cancelled_runs_only_on_request(deploy) -> None:
     with pytest.raises(AssertionError, match=r"(?s)`check` would fail.*cancelled: injected by the test"):
         deploy(WAITS, {}, check=lambda outcome: not outcome.rolled_back, cancels=True)

@@ -65,7 +65,7 @@ def hang_in_a_thread() -> None:
     charge()
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [hang, hang_in_a_thread])
 def test_a_step_that_hangs_times_out_and_is_compensated_after_it_has_ended(step: Callable[[], None]) -> None:
     async def pays(run: Run) -> None:
@@ -283,6 +283,7 @@ def sums_plainly(run: SyncRun, total: int) -> int:
     return total
 
 
+@pytest.mark.slow
 @both(sums, sums_plainly)
 def test_no_message_is_lost_between_rounds(workflow) -> None:
     assert {*outcomes_of(workflow, 0, messages={"add": [1, 2, 0]})} == {Outcome(3, progress=3)}
@@ -358,6 +359,7 @@ def test_a_step_may_use_a_client(workflow) -> None:
         outcomes_of(workflow)
 
 
+@pytest.mark.slow
 def test_a_workflow_of_another_service_need_not_run() -> None:
     def start() -> None:
         with SyncWorkflowClient("warehouse") as own:

@@ -35,6 +35,7 @@ def test_a_larger_one_is_refused(sent: str) -> None:
         testing.everywhere(measure, check=print, **{sent: {"document": ["x" * EVENT_BYTES_MAX]}})
 
 
+@pytest.mark.slow
 def test_a_step_cannot_send_a_larger_one() -> None:
     async def send() -> str:
         try:

@@ -67,6 +67,7 @@ def moved() -> int:
     return shop.database.execute("SELECT apples FROM moved").fetchone()[0]
 
 
+@pytest.mark.slow
 def test_the_classical_mistakes() -> None:
     names = runpy.run_path(str(ROOT / "examples/workflow/test_mistakes.py"))
     tests = [function for name, function in names.items() if name.startswith("test_")]
@@ -185,6 +186,7 @@ def test_a_service_may_read_the_clock_also_when_a_call_comes_late() -> None:
     assert "outside a step" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_a_saga_that_lacks_a_compensation() -> None:
     saga = Saga().step("http://shop/move", payload={"apples": 1})
     saga.step("http://shop/move", compensate="http://shop/move_back", payload={"apples": 3})

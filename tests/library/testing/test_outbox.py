@@ -66,6 +66,7 @@ async def tally(run: Run, counts: dict) -> list:
     return [*counts]
 
 
+@pytest.mark.slow
 def test_a_start_with_corrections_and_a_fingerprint(database) -> None:
     def start() -> None:
         with database.transaction() as connection:

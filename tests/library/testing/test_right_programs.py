@@ -211,6 +211,7 @@ def test_mistakes_after_a_point_of_no_return_are_still_found() -> None:
         everywhere(flows.workflow(ignores_a_refusal), fresh=held.clear, check=lambda _: bool(held))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_caught", [False, True])
 def test_a_barrier_stops_a_late_call_that_has_no_compensation(connect, is_caught) -> None:
     async def order(run: Run) -> bool:

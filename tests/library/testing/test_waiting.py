@@ -58,7 +58,7 @@ async def sleep_for_an_hour() -> str:
     return await asyncio.sleep(3600, "slept")
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("ask", [ask_a_thread, ask_a_socket])
 def test_a_timeout_does_not_expire_while_another_step_sleeps(ask) -> None:
     timeouts = []

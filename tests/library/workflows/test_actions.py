@@ -106,6 +106,7 @@ async def test_a_deploy_gets_a_workflow_past_a_message_of_the_wrong_type(world: 
     assert await outcome(world, order_that_skips(ValueError)) is True
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize(
     ("action", "body", "expected"),
     [
@@ -232,6 +233,7 @@ async def test_a_rollback_before_the_outcome_undoes_a_completed_step(world: Worl
     assert diary.once == ["a", "not a (by hand)"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("step", ["01/action", "write", "01/compensate", "strike/compensate"])
 @virtually
 async def test_a_step_that_has_succeeded_by_itself_is_not_completed(

@@ -43,7 +43,7 @@ def paying(diary: Diary, kind: str, order: str):
     return payout
 
 
-@pytest.mark.sampled(cases=9)
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("later", [*map("".join, permutations("abc"))])
 @pytest.mark.parametrize(("paid", "is_cancelled"), [(1, False), (2, False), (2, True)])
@@ -100,6 +100,7 @@ async def test_only_a_worker_that_compares_contents_gets_such_steps(world: World
         assert world.state("1").format == FORMAT_SHAPES
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize(
     "make",
     [

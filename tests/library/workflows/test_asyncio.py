@@ -84,6 +84,7 @@ async def with_tasks_that_start_tasks(pages) -> list:
     return [a, b, c]
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     "combine",
     [

@@ -419,6 +419,7 @@ def test_a_cancel_waits_for_a_step_in_a_thread_and_compensates_its_result(
     assert diary.lines == ["seat", "not seat (seat!)"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("kind", ["step", "helper", "function", "branch"])
 def test_a_cancel_rolls_a_child_back_first(url: str, kind: str) -> None:
     flows, diary, waits = SyncWorkflows(f"y {kind}", url), Diary(), threading.Event()

@@ -42,7 +42,7 @@ def reserving(diary: Diary, order: str):
     return reserve
 
 
-@pytest.mark.sampled(cases=7)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("is_recorded", [False, True])
 @pytest.mark.parametrize("seconds", [0.5, 1.5, 2.5])
 @pytest.mark.parametrize("order", [*map("".join, permutations("abc"))])
@@ -72,6 +72,7 @@ async def test_steps_that_have_changed_places_are_undone_with_their_own_results(
     assert sorted(diary.lines[6:]) == ["not a (a!)", "not b (b!)", "not c (c!)"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("fates", [*product(["done", "running", "refused"], repeat=2)][1:], ids="-".join)
 @virtually
 async def test_steps_may_change_places_only_if_both_are_done(world: World, diary: Diary, fates) -> None:
@@ -215,7 +216,7 @@ FORMS = {
 }
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second"),
     [*(("itself", each) for each in [*FORMS, None]), *((each, "in a path") for each in FORMS)],
@@ -257,6 +258,7 @@ def httplike() -> object:
     return object()
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("kind", HARMLESS)
 @virtually
 async def test_a_difference_that_reaches_nothing_halts_nothing(

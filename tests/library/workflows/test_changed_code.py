@@ -144,6 +144,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("change", CHANGES)
 @virtually
 async def test_another_function_of_the_same_name_is_noticed(

@@ -78,7 +78,7 @@ STEPS = {
 }
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "kind"),
     [*((how, Order) for how in STEPS), *(("method", kind) for kind in (Model, Plain, SimpleNamespace, Row))],
@@ -261,7 +261,7 @@ async def test_an_undo_that_gets_no_result_waits_for_an_operator(world, diary) -
     assert diary.lines == ["book", "undo"]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [ConnectionError, Refused])
 @virtually
 async def test_an_attempt_that_changes_and_fails_has_no_outcome(world, error) -> None:

@@ -77,6 +77,7 @@ async def test_a_timeout_of_a_wait_for_a_child_holds_in_a_replay(world: World) -
         assert await outcome(world, order) == 100
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", ["as a step", "directly"])
 @pytest.mark.parametrize(("ends_s", "winner"), [(2, 0), (8, 1)])
 @virtually
@@ -191,7 +192,7 @@ def paying(sink, diary: Diary, unsent: dict[str, int], *, has_ids: bool = False,
     return order
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["step", "task group", "undo"])
 @virtually
 async def test_a_retry_halts_at_an_equal_message_until_it_has_an_id(
@@ -259,6 +260,7 @@ async def test_a_step_that_only_sends_needs_no_id(world: World, monkeypatch) -> 
 # --- when the parent rolls back -----------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", ["as a step", "in a step"])
 @pytest.mark.parametrize("price", [None, 70])
 @virtually
@@ -321,6 +323,7 @@ async def test_an_undo_gets_the_result_of_a_child_that_succeeded_after_the_steps
     assert results == [70]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("is_own", [False, True])
 @virtually
@@ -364,6 +367,7 @@ async def test_an_undo_that_cancels_what_its_step_started_waits_for_that(world: 
     assert diary.lines == ["paid", "packed", "unpacked", "not paid (paid!)"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("is_seen", [False, True])
 @virtually
@@ -387,6 +391,7 @@ async def test_a_stopped_child_is_no_refusal(world: World, how: str, is_seen: bo
 # --- when the parent goes on without it ---------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("end", ["returns", "continues"])
 @virtually
@@ -408,6 +413,7 @@ async def test_a_late_child_keeps_neither_its_parent_nor_its_lock(world: World, 
         assert await world.status("a") == "submitted"
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("verb", ["run", "start"])
 @virtually
@@ -475,6 +481,7 @@ async def test_running_a_child_twice_in_one_round_is_logged(world: World, caplog
     assert "workflow 1 ran child a again" in caplog.text
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("verb", ["start", "send", "cancel"])
 @virtually
@@ -491,6 +498,7 @@ async def test_a_rerun_is_refused_if_it_would_repeat_a_call(world: World, diary,
         assert "would treat it as a duplicate" in await refusal(world, "rerun?step=01")
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("other", ["1", "2"])
 @virtually

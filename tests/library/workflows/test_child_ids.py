@@ -45,7 +45,7 @@ async def halts(world: World, function, reason: str) -> None:
         await outcome(world, function)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("how", CALLS)
 @virtually
 async def test_a_start_with_another_id_halts_until_the_recorded_one_is_first(world, diary, how: str) -> None:
@@ -58,6 +58,7 @@ async def test_a_start_with_another_id_halts_until_the_recorded_one_is_first(wor
     assert diary.lines == ["a", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["run", "start"])
 @virtually
 async def test_only_accept_lets_a_start_with_another_id_go_on(world: World, diary: Diary, how: str) -> None:

@@ -196,6 +196,7 @@ def family(world: World, diary: Diary, how: str, *, cancels: bool) -> tuple[Work
 WAYS = ["as a step", "with a limit", "in a helper", "directly", "in a branch", "in a task", "nested"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", WAYS)
 @with_a_fault_anywhere
 async def test_a_parent_gets_the_result_of_its_child(world: World, diary: Diary, how: str) -> None:
@@ -203,6 +204,7 @@ async def test_a_parent_gets_the_result_of_its_child(world: World, diary: Diary,
     assert diary.once[-3:] == ["pack", "ship", "bill"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", WAYS)
 @with_a_fault_anywhere
 async def test_a_child_is_rolled_back_before_its_cancelled_parent(

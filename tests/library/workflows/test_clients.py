@@ -334,6 +334,7 @@ class Gauge:
         self.job = job
 
 
+@pytest.mark.slow
 @virtually
 async def test_the_limits_of_the_workers_apply_to_what_a_client_has_started(world: World) -> None:
     gauge, gids = Gauge(), [f"{number}" for number in range(9)]

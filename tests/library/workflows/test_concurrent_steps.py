@@ -66,6 +66,7 @@ def fetching(combine, order, make=VALUES["string"], got=None):
     return archive
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("combine", [in_tasks, in_branches, in_a_loop, as_second_steps])
 @pytest.mark.parametrize("make", [VALUES["date"], "https://mirror-{}/".format], ids=["dates", "hosts"])
 @virtually
@@ -75,6 +76,7 @@ async def test_finished_steps_get_their_own_results_in_another_order(world: Worl
     assert await outcome(world, fetching(combine, (2, 0, 1), make)) == [[n, n] for n in range(3)]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("combine", [in_tasks, in_branches])
 @pytest.mark.parametrize(("action", "status"), [("accept?", "succeed"), ("rollback?", "failed")])
 @virtually
@@ -173,7 +175,7 @@ class Bookings:
         return trip
 
 
-@pytest.mark.sampled(cases=4)
+@pytest.mark.sampled(cases=2)
 @seeded
 @virtually
 async def test_an_interrupted_rollback_leaves_nothing(world: World, seed: int) -> None:

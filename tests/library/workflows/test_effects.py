@@ -115,6 +115,7 @@ BODIES = {
 }
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("name", BODIES)
 @virtually
 async def test_a_refusal_after(name: str) -> None:
@@ -238,7 +239,7 @@ STARTS = {
 }
 
 
-@pytest.mark.sampled(cases=6)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("name", STARTS)
 @pytest.mark.parametrize("event", ["begun", "begun is stored", "request or child", "start"])
 @virtually

@@ -20,6 +20,7 @@ from tests.library.web import set_up_django
 ONCE = Retry(attempts=1)
 
 
+@pytest.mark.slow
 def test_a_step_has_the_language_and_the_time_zone_of_its_call(url: str) -> None:
     set_up_django()
     flows = SyncWorkflows("languages", url)

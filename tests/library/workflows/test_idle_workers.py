@@ -34,6 +34,7 @@ async def test_twenty_idle_workers_write_at_one_moment_of_each_second():
         assert len({*moments}) == 5
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("phase_s", [0.0, 0.1, 0.3, 0.6, 0.9])
 @virtually
 async def test_a_takeover_follows_the_timeout_closely(phase_s):

@@ -62,7 +62,7 @@ def change(random, order, journal):
             order.extra = {f"key {n}": line.tags for n in range(SIZE)}
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_cached_description_equals_a_new_one(monkeypatch, seed):
     monkeypatch.setattr(inputs, "REVISITS_MAX", [20_000, SIZE][seed % 2])
@@ -120,7 +120,7 @@ async def test_each_undo_gets_a_large_argument_as_its_step_did(world):
     assert repr(seen) == "[[True, []], [1, []]]"
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("undo", [None, take])
 @pytest.mark.parametrize("kind", [Line, Plain])
 @virtually
@@ -200,6 +200,7 @@ async def test_posts_take_turns_and_record_the_payload_that_they_send(world, mon
     assert recorded == [json.loads(payload) for *_, payload in world.posts] == [{"n": n} for n in range(SIZE)]
 
 
+@pytest.mark.slow
 @virtually
 async def test_tasks_that_wait_for_their_turn_can_be_cancelled(world):
     started = []

@@ -48,6 +48,7 @@ def tickets(world) -> list[str]:
     return [key for key in world.cluster.disk.items if key.startswith(workflows.LOCKS)]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("meanwhile", ["nothing", "suspension", "restart", "reload"])
 @virtually
 async def test_keys_are_granted_together_in_the_order_of_arrival(world, diary, meanwhile) -> None:
@@ -82,6 +83,7 @@ async def test_operators_see_who_waits_for_whom(world, diary) -> None:
     ]
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("is_suspended", [False, True])
 @pytest.mark.parametrize("end", ["succeed", "refuse", "continue", "cancel", "stop"])
 @virtually
@@ -304,6 +306,7 @@ async def test_a_request_that_was_given_up_is_withdrawn(world, diary, how: str) 
     assert diary.lines == ["first", "third"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("how", ["race", "timeout"])
 @pytest.mark.parametrize("again", ["xy", "y"])
 @virtually

@@ -130,6 +130,7 @@ async def test_a_late_cancel_refunds_no_shipped_order_unless_that_is_accepted(wo
     assert shop.ledger == ["charge", "ship", "undo charge"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("then", ["return", "continue", "other data", "step"])
 @virtually
 async def test_another_path_is_held_and_can_be_left_again(world: World, shop: Shop, then: str) -> None:

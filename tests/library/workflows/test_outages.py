@@ -31,7 +31,7 @@ async def seconds_for(work):
     return asyncio.get_running_loop().time() - began
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [DOWN, Reply(0, "refused", was_sent=False), Reply(500, "a bug")])
 @virtually
 async def test_a_backlog_costs_a_few_probes_and_drains_at_once(world, caplog, failure):
@@ -51,6 +51,7 @@ async def test_a_backlog_costs_a_few_probes_and_drains_at_once(world, caplog, fa
     assert sum(bool(record.exc_info) for record in warnings) == 1
 
 
+@pytest.mark.slow
 @virtually
 async def test_new_calls_limited_steps_and_operators_are_not_held(world):
     world.answers[URL] = [DOWN]
@@ -71,6 +72,7 @@ async def test_new_calls_limited_steps_and_operators_are_not_held(world):
         assert await seconds_for(asyncio.gather(flow.run("new"), flow.result("17"))) < 1
 
 
+@pytest.mark.slow
 @virtually
 async def test_calls_that_fail_for_their_data_hold_up_no_other(world):
     for n in range(8):
@@ -82,6 +84,7 @@ async def test_calls_that_fail_for_their_data_hold_up_no_other(world):
         assert await seconds_for(flow.run("8", url=f"{URL}/8")) < 2
 
 
+@pytest.mark.slow
 @virtually
 async def test_such_calls_do_not_take_every_probe(world):
     for n in range(BACKLOG):
@@ -93,6 +96,7 @@ async def test_such_calls_do_not_take_every_probe(world):
         assert await seconds_for(flow.run("99", url=f"{URL}/99")) < 32
 
 
+@pytest.mark.slow
 @virtually
 async def test_compensations_wait_for_their_own_url(world):
     async def cancelled(run):

@@ -178,7 +178,7 @@ def changed_at_the_end_of_a_branch(diary: Diary, is_new, join: str, change: str,
     return order
 
 
-@pytest.mark.sampled(cases=6)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("join", JOINS)
 @pytest.mark.parametrize("change", ["added", "removed"])
 @pytest.mark.parametrize("first", [never, patched])
@@ -338,6 +338,7 @@ WAYS_TO_AWAIT = {
 }
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("way", WAYS_TO_AWAIT)
 @pytest.mark.parametrize(("first", "answers"), [(never, [False, True]), (patched, [True, True])])
 @virtually
@@ -400,6 +401,7 @@ async def test_bad_uses(world: World) -> None:
         await outcome(world, order)
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_worker_of_a_deploy_that_forgot_the_patch_finishes_what_it_began(
     world: World, diary: Diary

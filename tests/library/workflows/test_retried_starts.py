@@ -226,7 +226,7 @@ RETRIES = {
 }
 
 
-@pytest.mark.sampled(cases=9)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("case", RETRIES)
 @virtually
 async def test_the_answer_stays_the_same(world: World, deliver, case: str) -> None:

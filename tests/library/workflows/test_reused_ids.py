@@ -74,6 +74,7 @@ async def run_and_forget(world: World, function, *arguments: object) -> object:
     return result
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("name", ["renew", "renew_with_a_counter", "renew_later"])
 @virtually
 async def test_the_same_arguments_get_the_recorded_results(world: World, billing: Billing, name: str) -> None:
@@ -86,6 +87,7 @@ async def test_a_token_may_differ(world: World, billing: Billing) -> None:
     assert [await run_and_forget(world, billing.renew, 10, token) for token in "ab"] == [10, 10]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("name", ["renew", "renew_later"])
 @virtually
 async def test_other_arguments_halt_it_and_refund_nothing(world: World, billing: Billing, name: str) -> None:

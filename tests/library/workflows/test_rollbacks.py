@@ -181,6 +181,7 @@ async def test_a_cancel_interrupts_an_async_step_and_compensates_it(
     assert diary.once == ["a", "b", "not b (None)", "not a (a!)"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_once", [0, 1])
 @virtually
 async def test_a_cancel_at_any_moment_is_refused_or_leaves_nothing_standing(at_once: int) -> None:

@@ -118,6 +118,7 @@ async def test_that_also_holds_after_the_leader_has_moved_away(sender) -> None:
     assert max(await durations_s(write, 8, 4, 0.08)) / 0.08 < 1.3
 
 
+@pytest.mark.sampled(cases=2)
 @each_sender
 @pytest.mark.parametrize(("round_s", "work_s"), [(NEAR_S, 0.0015), (FAR_S, 0.0015), (NEAR_S, 0.006)])
 @virtually

@@ -23,6 +23,7 @@ from tests.library.workflows.world import (
 )
 
 
+@pytest.mark.slow
 @virtually
 async def test_one_request_carries_the_writes_of_many_workflows(world: World, diary: Diary) -> None:
     async with running(world, order_of(diary, "a", "b")) as order:

@@ -42,7 +42,7 @@ async def test_it_changes_shared_state_and_gets_the_batch_that_was_cleared(world
     assert HALL.taken == {"of another customer"}
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [{"id": 7}, [1, 2], Counter("aa"), {1}, deque([1]), bytearray(b"a")])
 @virtually
 async def test_it_gets_a_container_as_its_step_got_it(world, value) -> None:

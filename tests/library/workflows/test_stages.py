@@ -64,6 +64,7 @@ async def test_one_whose_step_has_succeeded_is_left_alone(
         assert not (await act(world, "retry?"))["is_retried"]
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_retry_that_hangs_does_not_hide_the_workflow(world: World) -> None:
     hangs = False

@@ -483,6 +483,7 @@ def then_sleeps(first):
     return order
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     ("old", "new"),
     [

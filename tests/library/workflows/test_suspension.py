@@ -372,6 +372,7 @@ async def with_asyncio_sleep(run: Run, seconds: float) -> None:
 FOREIGN = [with_wait_for, with_timeout, with_anyio, with_a_task, with_a_detached_task, in_a_branch]
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("wait", [*FOREIGN, with_asyncio_sleep])
 @pytest.mark.parametrize("is_long", [False, True])
 @virtually

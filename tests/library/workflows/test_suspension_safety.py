@@ -27,6 +27,7 @@ class Model(BaseModel):
     euros: int = 100
 
 
+@pytest.mark.slow
 @virtually
 async def test_it_stays_if_a_step_got_an_object_that_cannot_be_compared(world) -> None:
     async def bill(run: Run) -> str:

@@ -48,6 +48,7 @@ async def test_steps_may_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) ->
     await asyncio.gather(*(threads.call(all_are_there.wait) for _ in range(number)))
 
 
+@pytest.mark.slow
 async def test_few_steps_run_at_once_and_threads_are_used_again() -> None:
     """Databases such as Django's keep a connection in each."""
     running, most, lock, used = 0, 0, threading.Lock(), set()

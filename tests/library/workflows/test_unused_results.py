@@ -81,6 +81,7 @@ async def test_the_results_of_steps_and_workflows_keep_their_keys(world: World) 
     assert told["result"] == told["steps"][0]["result"] == '{"202": 98, "400": 2}'
 
 
+@pytest.mark.slow
 def test_a_crash_test_gets_such_a_result_as_json() -> None:
     workflow = Workflows("shop").workflow(newsletter)
     assert testing.everywhere(workflow, check=lambda end: end.result in (None, {"202": 98, "400": 2}))

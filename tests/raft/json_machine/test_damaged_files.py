@@ -109,6 +109,7 @@ def test_only_the_choice_of_a_diverged_state_forgets_the_vote(tmp_path: Path, re
         files.read_vote(Outcomes())
 
 
+@pytest.mark.slow
 @VirtualJobs.scenario(version=1)
 async def test_with_a_damaged_history_a_state_is_disputed_until_it_is_compared(cluster: Jobs) -> None:
     await cluster.write(1, "add", "mow")

@@ -100,6 +100,7 @@ def test_only_one_side_yields_and_only_as_far_as_the_states_were_compared() -> N
     assert reconcile(other, one.outcomes, 7) == other and reconcile(one, other.outcomes, 2) == one
 
 
+@pytest.mark.slow
 @Growing.scenario(version=1)
 async def test_a_new_member_waits_until_the_operator_has_chosen_a_side(cluster: Growing) -> None:
     await split(cluster)
@@ -113,6 +114,7 @@ async def test_a_new_member_waits_until_the_operator_has_chosen_a_side(cluster: 
     assert [await cluster.read(i) for i in (1, 2, 4)] == [["fire"]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compacts", [True, pytest.param(False, marks=slow)])
 def test_the_advice_for_a_program_that_reads_the_clock_works(tmp_path: Path, compacts: bool) -> None:
     async def scenario(cluster: Growing) -> None:
@@ -149,6 +151,7 @@ def test_the_advice_for_a_program_that_reads_the_clock_works(tmp_path: Path, com
     cluster.run(scenario)
 
 
+@pytest.mark.slow
 @Growing.scenario(version=1)
 async def test_only_the_trusted_side_is_sent_and_a_canary_inherits_no_trust(cluster: Growing) -> None:
     (cluster.directory / "n1/state/trusted").touch()
@@ -176,6 +179,7 @@ async def test_a_dispute_outlasts_a_restart_and_the_absence_of_the_other_side(cl
     assert not cluster.nodes[3].stats.snapshots_installed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, pytest.param(None, marks=slow)])
 def test_a_copy_overrules_neither_by_its_digest_nor_by_its_outcomes(tmp_path: Path, version) -> None:
     async def scenario(cluster: Jobs) -> None:

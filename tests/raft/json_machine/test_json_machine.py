@@ -297,6 +297,7 @@ def test_an_async_apply_is_refused() -> None:
         JsonMachine(apply, {})
 
 
+@pytest.mark.slow
 def test_flushes_become_rare(tmp_path: Path) -> None:
     machine, flushes = machine_in(tmp_path), 0
     for _ in range(10_000):

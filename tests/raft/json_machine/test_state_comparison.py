@@ -153,6 +153,7 @@ def test_a_replay_keeps_a_command_that_is_newer_than_its_proposer(tmp_path: Path
     cluster.run(scenario)
 
 
+@pytest.mark.slow
 @VirtualJobs.scenario()
 async def test_a_refusal_stays_one_when_all_replay_it_with_a_newer_program(cluster: VirtualJobs) -> None:
     with pytest.raises(raft.Refused):
@@ -200,6 +201,7 @@ def test_voters_with_another_kind_of_state_machine_hold_nobody_up(tmp_path: Path
     cluster.run(scenario)
 
 
+@pytest.mark.slow
 @VirtualJobs.scenario(version=1)
 async def test_an_operator_can_keep_a_diverged_state(cluster: Jobs) -> None:
     await cluster.write(1, "add", "mow")
@@ -215,7 +217,7 @@ async def test_an_operator_can_keep_a_diverged_state(cluster: Jobs) -> None:
     assert "wash" in await cluster.read(3) and not cluster.nodes[3].stats.snapshots_installed
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [None, 1])
 @pytest.mark.parametrize("size", [2, 3])
 def test_a_member_whose_digest_differs_serves_no_read(

@@ -85,6 +85,7 @@ def test_a_write_that_the_leader_acknowledges_alone_follows_the_switch(
     refusing(tmp_path, allows_leader_ack=True).run(scenario)
 
 
+@pytest.mark.slow
 def test_an_older_member_delays_the_switch_even_while_it_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

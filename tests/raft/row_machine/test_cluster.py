@@ -138,6 +138,7 @@ def test_a_member_with_a_full_disk_stops_and_the_others_go_on(tmp_path):
     cluster_of(tmp_path, raft.RowMachine).run(scenario)
 
 
+@pytest.mark.slow
 def test_a_member_whose_rows_differ_is_overruled_and_rebuilt(tmp_path):
     async def scenario(cluster):
         await cluster.write(1, "open", 0, 2)

@@ -83,6 +83,7 @@ def test_commands_during_each_checkpoint_are_kept_and_the_wal_does_not_grow(tmp_
     assert sizes[-1] <= 2 * sizes[0] and machine.state == plain.state
 
 
+@pytest.mark.slow
 def test_a_snapshot_has_small_chunks_and_ignores_later_commands(tmp_path):
     sender, receiver = opened(tmp_path / "sender"), opened(tmp_path / "receiver")
     run(sender, ["open", 0, 5000])
@@ -154,7 +155,7 @@ def test_a_full_disk_stops_the_member_and_loses_nothing(tmp_path):
     assert len(opened(tmp_path).state) == 2
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("apply", [ledger, forgiving])
 def test_damage_is_never_the_outcome_of_a_command(tmp_path, apply):
     with closing(opened(tmp_path / "intact")) as machine:

@@ -32,6 +32,7 @@ def defined(code, directory):
     )
 
 
+@pytest.mark.slow
 def test_a_proposal_whose_answer_is_late_is_applied_once(tmp_path):
     propose_once = defined(snippet("raft/embedding.md", "def propose_once"), tmp_path)["propose_once"]
 

@@ -21,6 +21,7 @@ def in_cluster(tmp_path, scenario, make_machine=lambda _: raft.RowMachine(ledger
     cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_repetition_at_any_member_gets_the_first_outcome(tmp_path):
     async def scenario(cluster):
         nodes = cluster.nodes
@@ -125,6 +126,7 @@ def test_an_outcome_that_cannot_be_kept_still_says_whether_it_was_applied(outcom
     assert repeated.applied == applied and "at an earlier attempt" in str(repeated)
 
 
+@pytest.mark.slow
 def test_a_repetition_waits_for_the_ack_policy_like_the_first_attempt(tmp_path):
     async def scenario(cluster):
         nodes = cluster.nodes

@@ -19,6 +19,7 @@ async def jobs_until_the_end(node: raft.Node, after: int = 0) -> list[tuple[int,
     return found
 
 
+@pytest.mark.slow
 async def test_readers_get_a_producers_commands_in_order_across_handovers(tmp_path: Path) -> None:
     async with Jobs(tmp_path) as cluster:
         readers = asyncio.gather(*map(jobs_until_the_end, cluster.nodes.values()))

@@ -54,6 +54,7 @@ def mark_of(node: Node) -> int:
     return bootstrap_fingerprint(node._parts.directory, node._core)()
 
 
+@pytest.mark.slow
 async def test_a_copy_stays_stopped_until_the_operator_makes_it_the_member(site: Site) -> None:
     first, *_ = await site.found("n", addresses(3))
     await first.stop()
@@ -70,6 +71,7 @@ async def test_a_copy_stays_stopped_until_the_operator_makes_it_the_member(site:
     assert await moved.propose(b"add x 1", timeout_s=30) == 5
 
 
+@pytest.mark.slow
 async def test_a_member_takes_over_from_a_copy_that_led_while_it_was_down(site: Site, caplog) -> None:
     first, *others = await site.found("n", addresses(3))
     await first.stop()
@@ -109,6 +111,7 @@ async def test_a_displaced_member_returns_once_the_list_names_it(site: Site, is_
     assert not (site.path / "moved" / "copy.json").exists()
 
 
+@pytest.mark.slow
 async def test_a_marked_copy_must_answer_at_the_listed_address_itself(site: Site) -> None:
     first, _ = await site.found("n", addresses(2))
     await first.stop()

@@ -47,6 +47,7 @@ async def test_a_member_saves_votes_images_and_segments_at_the_limit(tmp_path):
             assert await cluster.read(1) == list(range(10))
 
 
+@pytest.mark.slow
 async def test_a_diverged_state_is_replaced_at_the_limit(tmp_path):
     async with Jobs(tmp_path) as cluster:
         await cluster.restart(3, new)

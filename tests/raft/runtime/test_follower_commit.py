@@ -56,6 +56,7 @@ async def timed(request):
     return clock_s() - began_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [10, 200])
 @Links.scenario()
 async def test_concurrent_requests_at_all_members_take_one_round_trip(links, rate):
@@ -66,6 +67,7 @@ async def test_concurrent_requests_at_all_members_take_one_round_trip(links, rat
     assert max(await asyncio.gather(*requests)) == ONE_ROUND_TRIP
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loader", [1, 2])
 @Links.scenario(thin=(2, 3))
 async def test_reads_overtake_a_bulk_load_while_followers_write(links, loader):

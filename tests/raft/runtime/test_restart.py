@@ -40,6 +40,7 @@ async def test_the_cluster_remembers_a_new_address(tmp_path: Path) -> None:
     await node.stop()
 
 
+@pytest.mark.slow
 async def test_all_members_move_at_once(tmp_path: Path) -> None:
     """Their logs have only the old addresses, at which nobody listens any more."""
     for ports in (free_ports(3), free_ports(3)):

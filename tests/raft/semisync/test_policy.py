@@ -70,6 +70,7 @@ def brute_index(requirement: AckRequirement, view: AckView) -> int:
     return best
 
 
+@pytest.mark.slow
 @given(requirements(), views())
 def test_the_index_is_the_best_that_some_set_of_members_has(
     requirement: AckRequirement, view: AckView

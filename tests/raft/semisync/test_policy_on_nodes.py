@@ -330,6 +330,7 @@ async def test_learners_count_only_where_the_policy_says_so(cluster: GrowingClus
     assert (await put_unmet(leader)).acked == 1, "the learner has it, and does not count"
 
 
+@pytest.mark.slow
 async def test_absent_members_are_not_waited_for_if_the_policy_says_so(cluster: GrowingCluster) -> None:
     wanted = policy(wait_timeout_ms=60_000, wait_no_replica=False)
     leader, near, far = await with_policy(cluster, wanted)

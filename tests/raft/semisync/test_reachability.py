@@ -46,6 +46,7 @@ class Sites(Group):
         return max((self[i].core.term, i) for i in self.leaders)[::-1]
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("cut", [[(1, 3)], [(3, 1)], [(1, 3), (3, 1)]])
 @pytest.mark.parametrize(
     "policy", [{}, {"wait_point": WaitPoint.BEFORE_APPLY}, {"on_timeout": OnTimeout.DEGRADE}]

@@ -303,6 +303,7 @@ def test_a_flapping_member_causes_one_pair_of_entries_per_hold_time() -> None:
     assert 1 <= len(changes) <= 2 * ticks // HOLD_TICKS
 
 
+@pytest.mark.slow
 def test_repeated_long_absences_of_a_member() -> None:
     cluster = group(DEGRADES)
     last = cluster[1].core.last_index

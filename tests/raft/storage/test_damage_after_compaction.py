@@ -143,7 +143,7 @@ def test_every_step_is_there_after_a_restart_and_a_power_cut(history):
         assert image(open_log(again)).entries == (*expected.entries, *more.entries)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [21, *SLOW])
 @pytest.mark.parametrize("is_zeroed", [None, False, True], ids=["flipped", "cut", "zeroed"])
 def test_every_byte(history, at, is_zeroed):
@@ -194,6 +194,7 @@ def test_any_files_lost(history, at):
             assert isinstance(found, LogStore) and image(found) == history.images[at]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("at", [8, 11, 13, 16, 20])
 def test_old_files_that_come_back_are_removed(history, at):
     """Old files may return in any combination."""

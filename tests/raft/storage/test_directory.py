@@ -111,6 +111,7 @@ def test_a_log_without_an_identity_was_damaged(disk):
         first_start(disk)
 
 
+@pytest.mark.sampled(cases=20)
 @pytest.mark.parametrize("name", ["identity.json", "peers.json", "removed.json"])
 @pytest.mark.parametrize(
     "garbage",

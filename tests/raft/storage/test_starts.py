@@ -75,6 +75,7 @@ def test_an_impossible_start_proves_nothing():
     assert not started(MemoryDisk()).check_reported_start(2**64 - 1)
 
 
+@pytest.mark.slow
 def test_the_file_stays_small(disk):
     disk.make_directory("/n")
     first, starts = 0, Starts.read(disk, "/n")

@@ -390,7 +390,7 @@ def test_data_and_index_must_be_committed_together() -> None:
         briefly(partial(InSqlite, is_atomic=False), lambda _: b"1")
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "report"),
     [
@@ -542,7 +542,7 @@ class KeepsLeftovers(ledger.Ledger):
         super().restore(sink, index)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "rule"),
     [(RestoresInMemory, "flushed_state_survives"), (KeepsLeftovers, "no_exception.FileExistsError")],

@@ -14,6 +14,7 @@ from tests.raft_simulator.summary import COVERAGE_SEEDS_MIN, Summary, missing_co
 from tests.support.seeds import SEEDS_MAX, first_violation, run_seed
 
 
+@pytest.mark.slow
 def test_tracing_does_not_change_a_run(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seed", "5", "--steps", "500", "--trace"]) == 0
     out = capsys.readouterr().out

@@ -23,7 +23,7 @@ def profile_of(seed: int, *kinds: str, voters: int = 5) -> Profile:
     return replace(profile, voters=voters, core=core, environment=environment, clients=3, read_share=0.4)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", LASTING)
 def test_a_healthy_quorum_serves(kind: str, seed: int) -> None:
@@ -32,6 +32,7 @@ def test_a_healthy_quorum_serves(kind: str, seed: int) -> None:
     assert 1 <= result.counts[f"permanent_{kind}"] <= 2
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("voters", [1, 2, 3, 4, 5])
 def test_never_more_than_a_minority_stays_broken(voters: int) -> None:
     for seed in range(30):

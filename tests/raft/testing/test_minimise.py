@@ -32,6 +32,7 @@ def test_the_number_of_runs_is_limited() -> None:
     assert small == replace(FAILS, steps=math.ceil(result.step / ACTIONS_PER_STEP)) and small.run() == result
 
 
+@pytest.mark.slow
 def test_parts_left_out_do_not_happen() -> None:
     result = Simulation(3, steps=2000, without=tuple(PARTS)).run()
     counts = result.counts

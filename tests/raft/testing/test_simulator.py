@@ -69,6 +69,7 @@ def test_the_main_events_are_frequent() -> None:
     assert counts["writes_acknowledged"] > 700 and counts["commits_by_followers"] > 40
 
 
+@pytest.mark.slow
 def test_a_run_may_be_started_by_a_task() -> None:
     """Users call `check` in asynchronous tests."""
 

@@ -252,6 +252,7 @@ async def test_a_pipe_that_is_writing_when_its_peer_goes_ends_with_the_write(
     assert b.handler.endings == ["PipeBroken: it is no longer a peer of this member"]
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize(
     ("changes", "refusal"),
     [

@@ -55,6 +55,7 @@ def descriptions(draw: st.DrawFn) -> ClusterDescription:
     return ClusterDescription(cluster_id, members, draw(by_id), tuple(removed), draw(st.binary(max_size=50)))
 
 
+@pytest.mark.slow
 @given(descriptions())
 def test_a_description_comes_back(description: ClusterDescription) -> None:
     assert describe.decode_describe_reply(describe.encode_describe_reply(description)) == description

@@ -428,6 +428,7 @@ async def test_a_peer_that_speaks_out_of_turn_is_dialled_again(
     await a.connected(2)
 
 
+@pytest.mark.slow
 async def test_a_connection_that_died_silently_is_detected(start: Start, ports: dict[NodeId, int]) -> None:
     await start(2, ports)
     async with Cable(ports[2]) as cable:

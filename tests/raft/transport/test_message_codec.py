@@ -264,6 +264,7 @@ def test_frequent_messages_need_no_protobuf(monkeypatch: pytest.MonkeyPatch) -> 
     assert codec.decode_messages(frame.data, 1, 2) == (messages, 0, 0)
 
 
+@pytest.mark.slow
 @compiled
 @given(FREQUENT_MESSAGES, st.integers(0, 255))
 def test_compiled_code_reads_damaged_frames_as_protobuf_does(message: m.Message, byte: int) -> None:

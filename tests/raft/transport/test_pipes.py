@@ -57,6 +57,7 @@ async def test_frames_arrive_in_order_both_ways(ends: Ends) -> None:
     assert got == there and b.handler.senders == [1]
 
 
+@pytest.mark.sampled(cases=2)
 async def test_large_frames_pass(ends: Ends) -> None:
     a, b = ends
     frame = bytes(range(256)) * 32768  # 8 MiB: twice what may be under way
@@ -101,6 +102,7 @@ async def test_pipes_one_after_the_other(ends: Ends) -> None:
 # The other end ends first -------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=2)
 async def test_a_sending_end_receives_the_last_frames_of_one_that_returned(ends: Ends) -> None:
     a, b = ends
 
@@ -225,7 +227,7 @@ async def test_an_error_in_the_block_breaks_the_pipe(ends: Ends) -> None:
     assert ending == "cancelled" or ending.startswith("PipeBroken"), ending
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 async def test_cancelling_the_block_breaks_the_pipe(ends: Ends) -> None:
     a, b = ends
     for i in range(20):
@@ -288,6 +290,7 @@ async def gone() -> None:
     await until(lambda: not any(" from " in task.get_name() for task in asyncio.all_tasks()), "its end")
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("which", ["dialling", "dialled"])
 @pytest.mark.parametrize("activity", ["sends", "receives"])
 async def test_a_stop_breaks_both_ends(ends: Ends, which: str, activity: str) -> None:

@@ -206,6 +206,7 @@ async def test_a_member_of_a_version_without_pipes(
             assert "the stream ended during a write" in text
 
 
+@pytest.mark.slow
 async def test_a_lost_connection_breaks_the_pipe(start: Start, ports: dict[NodeId, int]) -> None:
     b = await start(2, ports)
     for i in range(10):
@@ -241,6 +242,7 @@ async def test_a_silent_connection_loss_is_noticed_at_both_ends(
 # A stream that a test writes by hand --------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_cancelled_client_breaks_the_pipe(start: Start, ports: dict[NodeId, int]) -> None:
     b = await start(2, ports)
     for i in range(30):

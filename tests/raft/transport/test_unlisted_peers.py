@@ -285,6 +285,7 @@ async def test_an_unlisted_peer_must_give_an_address(start: Start, ports: Ports)
         assert reply.text == "1 is not a member of this cluster, and gives no address to reply to"
 
 
+@pytest.mark.sampled(cases=9)
 @pytest.mark.parametrize(
     "address",
     [

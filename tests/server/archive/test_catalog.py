@@ -72,6 +72,7 @@ def test_a_later_archive_in_a_copy_is_the_newest(copy, save, bucket, capsys, ori
     assert json.loads(capsys.readouterr().out)["older_archives"] == [1 if is_old else 100]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("origin", "time_s", "revision"),
     [(WIPED, 200, 9), (STRANGER, 200, 9), (FIRST, 200, 3), (FIRST, 50, 9), (RESTORED, 101, 9)],

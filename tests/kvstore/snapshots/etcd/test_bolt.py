@@ -50,6 +50,7 @@ def branch(number: int, *children: int) -> bytes:
     return PAGE_HEADER.pack(number, bolt.BRANCH_PAGE, len(children), 0) + elements
 
 
+@pytest.mark.sampled(cases=10)
 @pytest.mark.parametrize("seed", range(25))
 def test_what_is_written_is_read_and_has_the_shape_that_bbolt_requires(seed: int) -> None:
     random = Random(seed)

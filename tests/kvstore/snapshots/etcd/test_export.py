@@ -36,6 +36,7 @@ def random_write(random: Random) -> object:
     return random.choice([*puts, both, DeleteRangeRequest(key=low, range_end=high)])
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("seed", range(10))
 async def test_a_round_trip_gives_the_swept_state(seed: int, store: Store) -> None:
     random = Random(seed)

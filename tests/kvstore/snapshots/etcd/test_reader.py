@@ -227,7 +227,7 @@ def test_only_a_missing_hash_can_be_skipped() -> None:
             read(damaged, skip_hash_check=True)
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_damage_is_refused_and_without_a_hash_never_yields_an_invalid_state(seed: int) -> None:
     random, whole = Random(seed), sample()

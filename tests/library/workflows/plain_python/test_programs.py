@@ -33,7 +33,7 @@ async def plainly(program, way: str):
     return outcome, effects
 
 
-@pytest.mark.sampled(cases=10)
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("way", ["once", "restart", "cancel"])
 @pytest.mark.parametrize(
     "program", [each for each in PROGRAMS if each not in HALTS], ids=lambda f: f.__name__

@@ -125,6 +125,7 @@ async def test_the_leader_can_be_removed_and_another_one_leads(cluster: GrowingC
     await cluster.put(b"a")
 
 
+@pytest.mark.slow
 async def test_every_member_is_replaced(cluster: GrowingCluster) -> None:
     for old, new in ((1, 4), (2, 5), (3, 6)):
         await cluster.put(b"%d" % old)

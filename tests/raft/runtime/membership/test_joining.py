@@ -149,7 +149,7 @@ async def test_a_new_member_replays_the_log_if_no_state_is_left(tmp_path: Path) 
         assert cluster.machines[2].state == ["mow"]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node_id", "cluster_id"), [(1, 0), (1, 77), (2, 77)], ids=["other id", "same ids", "other founder"]
 )

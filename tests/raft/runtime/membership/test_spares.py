@@ -261,6 +261,7 @@ def run_seed(seed: int) -> None:
         assert lost not in fleet.voters(), f"seed {seed}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 500), marks=pytest.mark.slow)])
 def test_after_any_reboots_the_cluster_survives_what_it_did(seeds) -> None:
     for seed in seeds:

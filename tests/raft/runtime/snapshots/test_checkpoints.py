@@ -41,7 +41,7 @@ class CheckpointCluster(Shelves, GrowingCluster):
         self.make_machine = lambda node_id: CheckpointMachine(self.shelves[node_id])
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["", "refused", "unreadable"])
 async def test_a_snapshot_follows_a_failed_checkpoint_without_a_backoff(tmp_path, fault):
     async with CheckpointCluster(tmp_path) as cluster:

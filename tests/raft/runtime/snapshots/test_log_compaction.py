@@ -50,6 +50,7 @@ class CachedMachine(ShelfMachine):
         return self.disk.state[0]
 
 
+@pytest.mark.slow
 async def test_a_state_that_a_start_finds_may_not_survive_a_power_cut(tmp_path: Path) -> None:
     """The process is killed again and again, each time before a flush is due. Its log is still compacted."""
     cluster, cache, disk = Shelves(tmp_path, size=1, election_timeout_ticks=10), Shelf(), Shelf()
@@ -110,6 +111,7 @@ async def test_a_compaction_on_request_makes_an_absent_member_need_a_snapshot(tm
             )
 
 
+@pytest.mark.slow
 async def test_compactions_on_request_among_writes_lose_nothing(tmp_path: Path) -> None:
     async with Shelves(tmp_path, size=1, log_bytes_max=1 << 30) as cluster:
         for _ in range(3):
@@ -120,6 +122,7 @@ async def test_compactions_on_request_among_writes_lose_nothing(tmp_path: Path) 
         await cluster.same_everywhere()
 
 
+@pytest.mark.slow
 async def test_the_log_behind_a_state_stays_until_its_receiver_can_have_read_it(tmp_path: Path) -> None:
     """While a state is on its way the log may grow to twice its size. If it were cut on arrival, the member
     would miss what it needs next, and be sent another state, and so on, for as long as the load lasts."""
@@ -152,6 +155,7 @@ async def test_the_log_behind_a_state_stays_until_its_receiver_can_have_read_it(
         assert len(cluster.machine(leader).sources) == 1
 
 
+@pytest.mark.slow
 async def test_the_log_is_not_cut_behind_a_state_marked_as_lost(tmp_path: Path) -> None:
     """Its index used to pass for flushed, so the start cut the log while its entries still had to be applied.
     The state that is to come may need them."""
@@ -192,7 +196,7 @@ async def test_the_log_after_a_snapshot_may_grow_by_the_size_of_the_snapshot(
         assert (node.status().first_index > 1) == is_short_of_space
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["nobody", "an absent member", "a slow member", "a sole voter"])
 async def test_more_than_the_minimum_is_kept_only_if_somebody_needs_it(tmp_path: Path, who: str) -> None:
     size = 1 if who == "a sole voter" else 3
@@ -223,6 +227,7 @@ async def test_more_than_the_minimum_is_kept_only_if_somebody_needs_it(tmp_path:
         await until(lambda: cluster.nodes[1].status().first_index > 100, "the maximum holds")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_the_log_shrinks_after_a_member_has_returned_although_nobody_writes(
     tmp_path: Path, restarts: bool

@@ -33,6 +33,7 @@ async def test_a_lost_state_is_asked_for_though_the_log_is_whole(tmp_path: Path)
         assert node.stats.log_compactions == 0 or node.status().flushed_index > 0
 
 
+@pytest.mark.slow
 async def test_a_lost_state_waits_for_the_disk_of_the_log_that_goes_on_behind_it(tmp_path: Path) -> None:
     """The core has an entry before the disk has it. If a state at that entry were installed before a crash,
     it would be ahead of its log, as if data directories had been mixed up (found by the simulator)."""
@@ -139,6 +140,7 @@ async def test_a_lost_state_is_replaced_only_after_the_end_of_the_log(tmp_path: 
         assert shelf.commits == 1
 
 
+@pytest.mark.slow
 async def test_a_state_that_is_lost_is_sent_to_nobody(tmp_path: Path) -> None:
     """Another member would take it for the true state of its index."""
     async with Shelves(tmp_path) as cluster:

@@ -10,6 +10,7 @@ from raft.core.errors import LogsDiverged
 from tests.support.raft.cluster import Shelves, away, until
 
 
+@pytest.mark.slow
 async def test_a_member_with_forgotten_writes_refuses_the_majoritys_snapshot(tmp_path: Path) -> None:
     """The state machine cannot notice: it keeps sums, and no history."""
     async with Shelves(tmp_path, election_timeout_ticks=20) as cluster:

@@ -22,6 +22,7 @@ from tests.support.raft.machines import ShelfMachine, ShelfSink, ShelfSource
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
 
+@pytest.mark.slow
 async def test_a_member_that_was_away_for_too_long_comes_back_while_writes_go_on(tmp_path: Path) -> None:
     """Over gRPC. The network of the other tests is in memory."""
     async with Shelves(tmp_path, memory=False) as cluster:
@@ -165,6 +166,7 @@ async def test_a_state_whose_acknowledgement_was_lost_is_not_sent_again(tmp_path
         await cluster.same_everywhere()
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_state_that_takes_long_to_check_is_installed_all_the_same(tmp_path, monkeypatch) -> None:
     """The check of a large enough state takes longer than the sender waits. Such a state used to be thrown
@@ -236,6 +238,7 @@ class PausingSource(ShelfSource):
             yield chunk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "before",
     [pytest.param(b"0", id="at the beginning", marks=pytest.mark.slow), pytest.param(b"2", id="on the way")],
