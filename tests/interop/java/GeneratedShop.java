@@ -34,7 +34,7 @@ void main(String[] urls) throws Exception {
     api.prepare(new Request().gid("tcc").transType(Request.TransTypeEnum.TCC).timeoutToFail(600L));
     api.registerBranch(new Branch().gid("tcc").transType(Branch.TransTypeEnum.TCC).branchId("01")
         .confirm(urls[1]).cancel(urls[1]).data(new Payload("3")));
-    print("tcc", api.retryTransaction("tcc", "a test").getStatus(), api.query("tcc").getBranches().size());
+    print("tcc", api.retryTransaction("tcc", "a test", null).getStatus(), api.query("tcc").getBranches().size());
 
     try {
         api.getTransaction("unknown", null);
@@ -42,7 +42,8 @@ void main(String[] urls) throws Exception {
         print("unknown", api.query("unknown").getTransaction(), error.getCode());
     }
 
-    Page page = api.listTransactions(null, null, null, null, null, null, null, null, null, null, null, null, null, null);
+    Page page = api.listTransactions(
+        null, null, null, null, null, null, null, null, null, null, null, null, null, null, null, null);
     print("lists", page.getTransactions().size(), api.all(null, null, null, null, null, null, null).getTransactions().size(),
         api.getStatus().getExecutor().getEpoch() > Integer.MAX_VALUE, api.getCluster().getMembers().size());
 
