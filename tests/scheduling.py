@@ -25,9 +25,8 @@ interface, a real cluster under kills and a partition, and the house rules. They
 .venv. `./tests/run --rest` runs all other files."""
 
 SHARDS: Final = (
-    "raft/testing/ sites/ cluster_simulator/ workflow_simulator/",
-    """explorer/ mixed_programs/ raft/core/ style/ coordinator/execution/
-        coordinator/bank/ coordinator/conversion/""",
+    "raft/testing/ sites/ cluster_simulator/ workflow_simulator/ explorer/ mixed_programs/",
+    "raft/core/ style/ coordinator/execution/ coordinator/bank/ coordinator/conversion/",
     "cli/",
     "raft/",
     "kvstore/",
