@@ -53,7 +53,7 @@ async def coordinator(fake: FakeCoordinator) -> AsyncIterator[Coordinator]:
 def dead_url() -> Iterator[str]:
     """Reserve a port on which nobody listens."""
     with socket.socket() as held:
-        held.bind(("127.0.0.1", free_port()))
+        held.bind(("127.0.0.1", 0))
         yield f"http://127.0.0.1:{held.getsockname()[1]}"
 
 

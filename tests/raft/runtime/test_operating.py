@@ -59,8 +59,9 @@ async def test_any_thread_can_scrape_a_node(tmp_path: Path) -> None:
         registry = CollectorRegistry(auto_describe=True)
         registry.register(NodeCollector(node))
         await node.propose(["a"], timeout_s=60)
+        before = node.status().applied_index  # the node may go on to apply entries of its own
         applied = await asyncio.to_thread(registry.get_sample_value, "etcd_server_proposals_applied_total")
-        assert applied == node.status().applied_index > 0
+        assert 0 < before <= applied <= node.status().applied_index
         assert registry.get_sample_value("etcd_server_is_leader") == 1
         assert registry.get_sample_value("quorumlog_ack_policy_enabled") == 0
     finally:

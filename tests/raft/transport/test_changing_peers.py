@@ -162,9 +162,7 @@ async def test_dialling_a_pipe_ends_when_its_peer_leaves(start: Start, ports: di
                 pass
         return str(caught.value)
 
-    with socket.socket() as silent:
-        silent.bind(("127.0.0.1", ports[2]))
-        silent.listen()
+    with socket.create_server(("127.0.0.1", ports[2])):  # it never answers
         task = asyncio.create_task(dial())
         await until(lambda: a.grpc._dialler._open, "the dial has begun")
         a.transport.set_peers([], [])

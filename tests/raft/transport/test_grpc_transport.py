@@ -354,18 +354,16 @@ async def test_garbage_on_the_port_harms_nobody(
 
 
 async def test_a_taken_port_is_named(start: Start, ports: dict[NodeId, int]) -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", ports[1]))
-        taken.listen()
-        with pytest.raises(ListenError, match=rf"127\.0\.0\.1:{ports[1]}: another process"):
-            await start(1, ports)
+    with (
+        socket.create_server(("127.0.0.1", ports[1])),
+        pytest.raises(ListenError, match=rf"127\.0\.0\.1:{ports[1]}: another process"),
+    ):
+        await start(1, ports)
 
 
 async def test_a_start_that_fails_half_way_leaves_no_port_taken(ports: dict[NodeId, int]) -> None:
     end = GrpcEnd(1, ports)
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", ports[2]))
-        taken.listen()
+    with socket.create_server(("127.0.0.1", ports[2])):
         end.transport._listen = (f"127.0.0.1:{ports[1]}", f"127.0.0.1:{ports[2]}")
         with pytest.raises(ListenError, match=str(ports[2])):
             await end.start()

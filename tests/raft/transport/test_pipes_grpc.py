@@ -32,9 +32,7 @@ Start = Callable[..., Any]
 @pytest.fixture
 def silent(ports: dict[NodeId, int]) -> Iterator[None]:
     """Accept connections on the port of member 2, and never answer."""
-    with socket.socket() as listening:
-        listening.bind(("127.0.0.1", ports[2]))
-        listening.listen()
+    with socket.create_server(("127.0.0.1", ports[2])):
         yield
 
 
