@@ -88,8 +88,8 @@ async def test_a_restarted_member_is_dialled_again(start: Start, ports: dict[Nod
     a, b = await start(1, ports), await start(2, ports)
     await a.connected(2)
     await b.transport.stop()
-    await until(lambda: not a.transport.connected(), "the loss is noticed")
-    assert set(a.handler.unreachable) == {2}  # told again if it has been dialled in vain by now
+    await until(lambda: a.handler.unreachable, "the loss is reported")
+    assert set(a.handler.unreachable) == {2} and not a.transport.connected()
     again = await start(2, ports)
     await a.connected(2)
     a.transport.send([heartbeat(1, 2)])
