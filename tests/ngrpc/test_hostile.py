@@ -370,6 +370,7 @@ async def test_a_server_pings_a_client_that_only_uploads(serve: Serve, service: 
         await client.send()
         link = await link_of(serve)
         await until(lambda: service.waiting)
+        link.pinged_s = None  # a ping from before the upload is never answered, and would prevent the next
         sent_bytes = link.http2.sent_bytes
 
         def upload() -> bool:

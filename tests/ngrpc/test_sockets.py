@@ -232,7 +232,7 @@ async def test_a_first_byte_that_both_protocols_share() -> None:
         return web.Response(reason=request.method)
 
     http1 = web.Server(page)
-    server = ngrpc.server(handlers=HANDLERS, http1=http1, options=[("grpc.server_handshake_timeout_ms", 100)])
+    server = ngrpc.server(handlers=HANDLERS, http1=http1)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -242,6 +242,7 @@ async def test_a_first_byte_that_both_protocols_share() -> None:
     assert await reader.readline() == b"HTTP/1.1 200 PUT\r\n"
     writer.close()
     # A client that sends nothing is disconnected.
+    server.settings.handshake_timeout_s = 0.1
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(b"PRI")
     assert await reader.read() == b""

@@ -90,7 +90,8 @@ def results(monkeypatch):
     return futures
 
 
-async def test_a_renewal_waits_for_no_other_while_few_are_in_flight(results) -> None:
+async def test_a_renewal_waits_for_no_other_while_few_are_in_flight(monkeypatch, results) -> None:
+    monkeypatch.setattr("kvstore.server.services.lease.BATCH_WAIT_S_MAX", 3600)
     renewals = Renewals(None, lambda: 1.0)
     for lease_id in range(UNBATCHED_RENEWALS_MAX + 10):
         renewals.begin(lease_id)

@@ -304,6 +304,8 @@ async def test_leaders_change_under_load_and_each_command_is_applied_once(tmp_pa
 
 async def test_without_a_leader_writes_and_reads_end_at_their_deadline(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
+        await cluster.leader()
+        await cluster.applied_everywhere()  # behind a write of the log, a proposal could expire unappended
         leader = await cluster.leader()
         others = [i for i in cluster.nodes if i != leader]
         node = cluster.nodes[leader]

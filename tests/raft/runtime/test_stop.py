@@ -80,7 +80,8 @@ async def test_a_drain_without_a_quorum_is_bounded_and_tells_what_is_true(tmp_pa
 
 
 async def test_a_leader_hands_over_although_the_timeout_of_its_drain_is_used_up(tmp_path: Path) -> None:
-    async with Cluster(tmp_path) as cluster:
+    # The handover is given up after an election timeout of real time.
+    async with Cluster(tmp_path, election_timeout_ticks=500) as cluster:
         node = cluster.nodes[await cluster.leader()]
         await node.propose(b"add x 1")
         await node.drain(timeout_s=0)

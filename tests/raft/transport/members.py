@@ -25,6 +25,7 @@ FAST = TransportOptions(
     handshake_timeout_s=2.0,
     keepalive_s=0.3,
     keepalive_timeout_s=3.0,
+    probe_timeout_s=20.0,  # loopback always answers, and a probe that times out is not repeated
 )
 
 type Serve = Callable[[Pipe], Awaitable[None]]

@@ -388,7 +388,7 @@ async def test_each_member_knows_whom_its_messages_do_not_reach(
     start: Start, ports: dict[NodeId, int]
 ) -> None:
     """Member 2 dials member 1, which has a wrong address for member 2."""
-    a, b = await start(1, ports, dialled={2: ports[1]}), await start(2, ports)
+    a, b = await start(1, ports, dialled={2: ports[1]}), await start(2, ports, dialled={1: ports[1]})
     await b.connected(1)
     await until(lambda: a.stats.unreached, "it was refused")
     assert a.stats.unreached == {2: f"127.0.0.1:{ports[1]}: refused: this is member 1, not 2"}

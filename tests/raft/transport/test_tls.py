@@ -69,8 +69,8 @@ async def test_a_member_without_tls_is_recognized(tmp_path: Path, files: Path) -
         first = await cluster.start(1)
         cluster.settings["transport"] = TransportOptions(reconnect_max_s=0.1)
         await cluster.start(2)
-        await until(lambda: first.status().unreached, "it has tried")
-        assert first.status().unreached[2].endswith(": no TLS there")
+        # Connections may have been refused before the second member listened.
+        await until(lambda: first.status().unreached.get(2, "").endswith(": no TLS there"), "it finds no TLS")
     finally:
         await cluster.__aexit__()
 
