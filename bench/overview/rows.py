@@ -23,8 +23,8 @@ BENCHMARKS: Final = {
         "--rounds 1 --duration 0.2 --keys 1000",
     ),
     "steady": Benchmark(
-        "bench.workloads.steady --phases 10:60,100:10,1000:15,1000+backup:15,1000+relist:10,1000+join:20",
-        "--keys 1000 --phases 1000:2,1000+backup:2,1000+join:2",
+        "bench.workloads.steady --phases 10:120,200:15,200+backup:15,200+join:20",
+        "--keys 1000 --phases 200:2,200+backup:2,200+join:2",
     ),
     "distance": Benchmark(
         "bench.distance --link-delay 0,1,15 --rate 200 --duration 4 --auth off", "--rounds 1 --duration 1"
@@ -57,6 +57,8 @@ def _steady(label: str, phase_name: str) -> Ratio:
 
     def ratio(reports: Mapping[str, Report]) -> float:
         phase = next(phase for phase in reports["steady"]["phases"] if phase["name"] == phase_name)
+        if any(map(steady_summary.ERRORS.extract, phase["figures"].values())):
+            raise ValueError(f"requests failed in steady-load phase {phase_name!r}. Is the machine busy?")
         ours, peer = (measure.extract(phase["figures"][system]) for system in (OURS, PEER))
         if not (ours and peer):
             raise ValueError(f"steady-load phase {phase_name!r} has no value for {label!r}")
@@ -93,10 +95,10 @@ GROUPS: Final[dict[str, dict[str, Ratio]]] = {
         "long lists": _rate("list-pages"),
         "puts, one client": _rate("put-alone"),
     },
-    "One machine, 1 GB, 1,000 requests per second": {
-        "write latency": _steady("write p50, ms", "1,000/s"),
-        "lease renewal latency": _steady("renew p50, ms", "1,000/s"),
-        "backup rate": _steady("backup, MiB/s", "1,000/s, backup"),
+    "One machine, 1 GB, 200 requests per second": {
+        "write latency": _steady("write p50, ms", "200/s"),
+        "lease renewal latency": _steady("renew p50, ms", "200/s"),
+        "backup rate": _steady("backup, MiB/s", "200/s, backup"),
     },
     "One machine, 200 requests per second": {
         "put latency": _latency("put", link_delay_ms=0),
@@ -121,13 +123,13 @@ GROUPS: Final[dict[str, dict[str, Ratio]]] = {
         "compaction, CPU time": _growth("compaction_cpu_s"),
     },
     "The worse of a million keys, and 1 GB under load": {
-        "a new member's catch-up": _worst(_growth("catch_up_s"), _steady("catch-up, s", "1,000/s, join")),
+        "a new member's catch-up": _worst(_growth("catch_up_s"), _steady("catch-up, s", "200/s, join")),
     },
 }
 
 
 def results(reports: Mapping[str, Report]) -> Report:
-    """Return the chart's data. Raises ValueError unless all reports used the same etcd version."""
+    """Return the chart's data. Raises ValueError if the reports allow no fair comparison."""
     conditions = [report["conditions"] for report in reports.values()]
     etcd_versions = sorted({entry["versions"][PEER] for entry in conditions})
     if len(etcd_versions) > 1:

@@ -10,7 +10,7 @@ import pytest
 from bench.overview import CHART, RESULTS, rows
 from bench.overview import __main__ as overview
 from bench.workloads import growth
-from bench.workloads.steady import PHASES, parse_phases
+from bench.workloads.steady import parse_phases
 
 PUBLISHED = json.loads(RESULTS.read_text("utf-8"))
 
@@ -20,7 +20,8 @@ def reports() -> dict[str, dict]:
 
     def steady(cost: int) -> dict:
         latency_us = {kind: {"p50": cost} for kind in ("write", "renew")}
-        return {"latency_us": latency_us, "backup": {"mib": 9, "seconds": cost}, "catch_up_s": cost}
+        backup = {"mib": 9, "seconds": cost}
+        return {"latency_us": latency_us, "backup": backup, "catch_up_s": cost, "errors": []}
 
     def both(figures) -> dict:
         return {"quorumlog": figures(1), "etcd": figures(2)}
@@ -28,12 +29,11 @@ def reports() -> dict[str, dict]:
     ratios = {"ratios": {"rate": {"median": 2}, "average": {"median": 2}}}
     workloads = "put-alone", "put-spread", "get", "get-spread", "list-pages"
     distances = [{"workload": op, "link_delay_ms": ms} for op in ("put", "get") for ms in (0.0, 1.0, 15.0)]
+    phases = parse_phases(rows.BENCHMARKS["steady"].command.split()[-1])
     failover = {"stalls_ms": both(lambda cost: [0, cost, 99])}
     found = {
         "workloads": {"points": [{"workload": name} | ratios for name in workloads]},
-        "steady": {
-            "phases": [{"name": phase.name, "figures": both(steady)} for phase in parse_phases(PHASES)]
-        },
+        "steady": {"phases": [{"name": phase.name, "figures": both(steady)} for phase in phases]},
         "distance": {"points": [point | ratios for point in distances]},
         "failover": failover,
         "distant-failover": failover,
@@ -64,6 +64,14 @@ def test_all_reports_must_have_the_same_peer() -> None:
     mixed["growth"]["conditions"]["versions"]["etcd"] = "3.5.0"
     with pytest.raises(ValueError, match=r"3\.5\.0, 3\.9\.9"):
         rows.results(mixed)
+
+
+@pytest.mark.parametrize("system", ["quorumlog", "etcd"])
+def test_an_overloaded_system_gives_no_ratio(system: str) -> None:
+    overloaded = reports()
+    overloaded["steady"]["phases"][-1]["figures"][system]["errors"] = [{"reason": "timed out", "count": 9}]
+    with pytest.raises(ValueError, match="requests failed in steady-load phase '200/s, join'"):
+        rows.results(overloaded)
 
 
 def test_the_chart_shows_the_published_results() -> None:
