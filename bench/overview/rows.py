@@ -98,7 +98,6 @@ GROUPS: Final[dict[str, dict[str, Ratio]]] = {
     "One machine, 1 GB, 200 requests per second": {
         "write latency": _steady("write p50, ms", "200/s"),
         "lease renewal latency": _steady("renew p50, ms", "200/s"),
-        "backup rate": _steady("backup, MiB/s", "200/s, backup"),
     },
     "One machine, 200 requests per second": {
         "put latency": _latency("put", link_delay_ms=0),
@@ -123,6 +122,7 @@ GROUPS: Final[dict[str, dict[str, Ratio]]] = {
         "compaction, CPU time": _growth("compaction_cpu_s"),
     },
     "The worse of a million keys, and 1 GB under load": {
+        "backup rate": _worst(_growth("backup_s"), _steady("backup, MiB/s", "200/s, backup")),
         "a new member's catch-up": _worst(_growth("catch_up_s"), _steady("catch-up, s", "200/s, join")),
     },
 }

@@ -51,12 +51,12 @@ def test_above_1_is_in_our_favour_in_every_row() -> None:
     assert rows.results(reports())["ratios"] == twice
 
 
-@pytest.mark.parametrize(("catch_up_s", "ratio"), [(0.5, 2), (4, 0.5)])
-def test_the_worse_catch_up_counts(catch_up_s: float, ratio: float) -> None:
+@pytest.mark.parametrize(("seconds", "ratio"), [(0.5, 2), (4, 0.5)])
+def test_the_worse_backup_and_catch_up_count(seconds: float, ratio: float) -> None:
     found = reports()
-    found["growth"]["figures"]["quorumlog"]["catch_up_s"] = catch_up_s
+    found["growth"]["figures"]["quorumlog"] |= {"backup_s": seconds, "catch_up_s": seconds}
     *_, last_group = rows.results(found)["ratios"].values()
-    assert last_group == {"a new member's catch-up": ratio}
+    assert last_group == {"backup rate": ratio, "a new member's catch-up": ratio}
 
 
 def test_all_reports_must_have_the_same_peer() -> None:

@@ -23,7 +23,7 @@ SUBJECTS = {
     "at the leader": ("gets at the leader", "leader 上的 get"),
     "long lists": ("long lists", "长列表查询"),
     "one client": ("a single client's puts", "单个客户端的 put"),
-    "1 GB.*write latency": ("write latency under load", "高负载时的写入延迟"),
+    "1 GB.*write latency": ("write latency with 1 GB", "1 GB 数据时的写入延迟"),
     "One machine.*put latency": ("write latency at a light load on one machine", "单机轻负载时的写入延迟"),
     "One machine.*get latency": ("read latency on one machine", "单机读取延迟"),
     "lease renewal": ("lease renewals", "续租"),
