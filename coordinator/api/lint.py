@@ -135,7 +135,7 @@ FIELDS: Final[Mapping[str, frozenset[str]]] = {
     "/v1/workflows/start_with_fingerprint": _START,
     "/v1/workflows/schedule": _CALL | _names("schedule cron zone missed"),
     "/v1/workflows/send": _DELIVERY | _names("event"),
-    "/v1/workflows/message": _DELIVERY | _names("name message_id"),
+    "/v1/workflows/message": _DELIVERY | _names("name message_id earlier_id"),
     "/v1/workflows/cancel": _DELIVERY,
 }
 """The known fields by path, for hand-written requests that have optional fields. The worker protocol is

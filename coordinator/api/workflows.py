@@ -99,11 +99,14 @@ class Workflows:
         await self._check_known_restore(request)
         body = bodies.read_body(request)
         name, data, message_id = read_message(body)
-        is_new = await self._coordinator.workflows.send_message(
+        earlier_id = read_name(body, "earlier_id") if "earlier_id" in body.names else ""
+        known_id = await self._coordinator.workflows.send_message(
             *(read_name(body, "service"), bodies.read_gid(body), name, data, message_id),
             is_resent=request.path == holds.RESEND_MESSAGE_PATH,
+            earlier_id=earlier_id,
         )
-        return answer({"is_new": is_new})
+        match = {"has_earlier_id": known_id == earlier_id} if earlier_id else {}
+        return answer({"is_new": not known_id} | match)
 
     async def last_restore(self, request: Request) -> Response:
         restore = await self._coordinator.last_restore()

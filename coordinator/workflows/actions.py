@@ -47,10 +47,10 @@ class Actions:
         return await self._describe_delivery("event", name, is_new=is_new)
 
     async def send_message(self, name: str, data: str, message_id: str) -> list[str]:
-        is_new = await self._flows.send_message(
+        known_id = await self._flows.send_message(
             self._service, self._gid, name, data, message_id, self._operator
         )
-        return await self._describe_delivery("message", name, is_new=is_new)
+        return await self._describe_delivery("message", name, is_new=not known_id)
 
     async def _describe_delivery(self, kind: str, name: str, *, is_new: bool) -> list[str]:
         """Describe a delivery. To catch typos, a dry run warns if the workflow awaits a different name."""

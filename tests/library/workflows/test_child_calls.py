@@ -235,6 +235,69 @@ async def test_an_operator_can_say_that_equal_messages_are_repeats(world: World,
         assert await collected(sink) == [1, 1, 2] * 2
 
 
+def counting(sink, diary: Diary, ids: list[str | None], *, at_once: bool = False):
+    """Return a workflow with a step that sends a 1 for each id, from the first in each attempt."""
+
+    async def send() -> None:
+        sends = (sink.send_message("sink", "number", 1, message_id=each) for each in ids)
+        if at_once:
+            await asyncio.gather(*sends)
+        for sending in sends:
+            await sending
+        diary.write("sent")
+
+    async def order(run: Run) -> None:
+        await run.step(send, retry=Retry(first_s=1_000, max_s=1_000))
+
+    return order
+
+
+@pytest.mark.sampled(cases=2)
+@pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.parametrize(
+    ("before", "after", "action", "count"),
+    [
+        ([None], ["a"], "accept?", 1),
+        ([None], ["a"], "retry?", 2),
+        ([None, None], ["a", "b", "c"], "accept?", 3),
+        (["a", None], ["a", "b"], "accept?", 2),
+        (["a", None], ["a", None], "accept?", 2),
+        ([None], ["a", None], "accept?", 2),
+    ],
+)
+@virtually
+async def test_a_retry_halts_at_a_message_that_has_gained_an_id(
+    world: World, diary: Diary, monkeypatch, before, after, action, count, at_once
+) -> None:
+    async def send_slowly(*arguments):  # so that concurrent requests overlap
+        await asyncio.sleep(0.1)
+        return await send_request(*arguments)
+
+    send_request = ServiceClient.send_request
+    monkeypatch.setattr(ServiceClient, "send_request", send_slowly)
+    diary.errors["sent"] = [ConnectionError()]
+    async with running(world, collect, service="sink") as sink:
+        await sink.start("sink")
+        await run_for(10, world, counting(sink, diary, before, at_once=at_once))
+        await act(world, "retry?")  # before the halt, this says nothing about messages
+        deployed = counting(sink, diary, after, at_once=at_once)
+        with pytest.raises(NeedsAttention, match="may repeat a message"):
+            await outcome(world, deployed)
+        await act(world, action)
+        await outcome(world, deployed)
+        assert await collected(sink) == [1] * count
+
+
+@virtually
+async def test_equal_messages_with_ids_never_halt_a_retry(world: World, diary: Diary) -> None:
+    diary.errors["sent"] = [ConnectionError()]
+    async with running(world, collect, service="sink") as sink:
+        await sink.start("sink")
+        await run_for(10, world, counting(sink, diary, ["a"]))
+        await outcome(world, counting(sink, diary, ["a", "b"]))
+        assert await collected(sink) == [1, 1]
+
+
 @virtually
 async def test_a_step_that_only_sends_needs_no_id(world: World, monkeypatch) -> None:
     async def lose_first_answer(self, gid, route, body):

@@ -46,7 +46,7 @@ async def test_it_gets_messages_and_can_run_again(
     gid = await begin(world, has_journal=has_journal)
     await world.send(gid, "rate", 7)
     if gets_early_message:
-        assert await world.coordinator.workflows.send_message("shop", gid, "note", "8", "m")
+        assert await world.coordinator.workflows.send_message("shop", gid, "note", "8", "m") == ""
     async with running(world, order) as flow:
         await until(lambda: len(world.steps(gid)) >= 2 and "b" in diary.lines)
         for times in (1, 2):

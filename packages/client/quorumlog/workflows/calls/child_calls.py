@@ -46,9 +46,9 @@ _ID_REUSED: Final = (
     " its work. Put the round into the id, or read the old outcome with `result`"
 )
 _SENT_AGAIN: Final = (
-    f"{SENT_AGAIN}: step {{id}}, {{step}}, sends `{{name}}` to {{gid}} without an id, and an earlier attempt"
-    " sent an equal message. If the step repeats all its messages, `{accept}` drops the repeats. If it goes"
-    " on where it failed, this is a new message: pass `message_id=`, deploy that, and run `{retry}`"
+    f"{SENT_AGAIN}: step {{id}}, {{step}}, sends `{{name}}` to {{gid}}, and an earlier attempt sent an equal"
+    " message without an id. If the step repeats all its messages, `{accept}` drops the repeats. If it goes"
+    " on where it failed, this is a new message: once the step passes `message_id=`, run `{retry}`"
 )
 
 
@@ -124,21 +124,15 @@ class ChildCall:
         return await self._perform_wait(self._entry("result"), request)
 
     async def send(self, route: str, body: Mapping[str, str], *, has_id: bool = True) -> None:
-        """Send an event or a message. If `has_id` is false, the message's id is random.
-
-        A step replaces that id by one that follows from the content, and so is the same in each attempt.
-        """
+        """Send an event or a message. If `has_id` is false, the message's id is random."""
 
         async def request(caller: Caller) -> None:
             nonce = await self._record(caller, "send")
-            if has_id or not (nonce and isinstance(caller, Attempts)):
+            is_steps_message = route == "message" and nonce
+            if is_steps_message and isinstance(caller, Attempts) and (not has_id or caller.may_repeat):
+                await self._send_unless_repeated(caller, nonce, body, has_id=has_id)
+            else:
                 await self._dispatch(self._client.send_request(self._gid, route, body))
-                return
-            content = sha256(repr((nonce, self._gid, body["name"], body["data"])).encode()).hexdigest()
-            fields = {**body, "message_id": f"{content[:24]}-{caller.count_send(content)}"}
-            answer = await self._dispatch(self._client.send_request(self._gid, route, fields))
-            if caller.may_lose_message and not answer.get("is_new"):
-                self._execution.fail(_sent_again_error(caller, self._gid, body["name"]))
 
         entry, name = self._entry("send"), body.get("name") or body["event"]
         if isinstance(self._caller, Branch):
@@ -337,6 +331,26 @@ class ChildCall:
         if is_repeated and self._gid not in self._children.inherited:
             execution.fail(Halted(_ID_REUSED.format(gid=self._gid)))
         return answer
+
+    async def _send_unless_repeated(
+        self, caller: Attempts, nonce: str, body: Mapping[str, str], *, has_id: bool
+    ) -> None:
+        """Send a step's message, unless an earlier attempt sent an equal one without an id.
+
+        Such a message has an automatic id, which follows from its content and so is the same in each attempt.
+        A message with an id of its own is checked against that id too, since a deploy may have added its id.
+        """
+        content = sha256(repr((nonce, self._gid, body["name"], body["data"])).encode()).hexdigest()
+        equal = caller.equal_messages(content)
+        async with equal.lock:
+            automatic_id = f"{content[:24]}-{equal.automatic_ids + 1}"
+            equal.automatic_ids += not has_id
+            fields = {**body, "earlier_id" if has_id else "message_id": automatic_id}
+            answer = await self._dispatch(self._client.send_request(self._gid, "message", fields))
+            is_repeat = bool(answer.get("has_earlier_id")) if has_id else not answer.get("is_new")
+            equal.automatic_ids += has_id and is_repeat
+        if is_repeat and caller.may_lose_message:
+            self._execution.fail(_sent_again_error(caller, self._gid, body["name"]))
 
     def _request_result(self, parent: str) -> Awaitable[Answer]:
         return self._dispatch(self._client.send_read(self._gid, {"do": "result", "parent": parent}))

@@ -6,10 +6,11 @@ but is not part of the journal and is never returned.
 
 import asyncio
 import logging
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context
+from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 from traceback import TracebackException
@@ -37,6 +38,7 @@ from ..serialization.exceptions import text_of
 from ..serialization.failures import failure_fields
 from ..serialization.refusals import encode_class
 from ..signals import Gone, Halted, Held, NotRecorded, ResultLost
+from .children import Resends
 from .restores import check_refusal
 from .retry_queues import RetryQueue
 from .state import CALLER, ExecutionState
@@ -62,6 +64,16 @@ THROTTLE_S: Final = 1.0
 _LIBRARY: Final = Path(__file__).parents[2]
 
 logger = logging.getLogger("quorumlog.workflows")
+
+
+@dataclass(slots=True)
+class EqualMessages:
+    """The messages with the same recipient, name and value that one attempt sends."""
+
+    automatic_ids: int = 0
+    """How many automatic ids they have used. Each id stands for one message."""
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held during a request, since its answer may decide whether an id is used."""
 
 
 class Attempts:
@@ -104,9 +116,8 @@ class Attempts:
         self._work = work
         self._name = operation.entry.undo if undo else operation.entry.name
         self._failures = 0
-        self._sent: Counter[str] | None = None
-        self._has_sent_before = False
-        """Whether an earlier attempt sent an event or a message, and no operator has accepted that."""
+        self._sent: defaultdict[str, EqualMessages] | None = None
+        self._resends = Resends.NONE
         self._reports: FailureReports | None = None
         self._is_stopped = self._is_interrupted = False
         self._backoff: asyncio.Event | None = None
@@ -184,19 +195,22 @@ class Attempts:
             self._queue.release(permit, health, (self.execution.gid, self.operation.id), timeout_s)
             self._queue.serve()
 
-    def count_send(self, message: str) -> int:
-        """Return how many times the current attempt has sent `message`, including this time."""
-        self._sent = self._sent or Counter()
-        self._sent[message] += 1
-        return self._sent[message]
+    def equal_messages(self, content: str) -> EqualMessages:
+        self._sent = self._sent or defaultdict(EqualMessages)
+        return self._sent[content]
+
+    @property
+    def may_repeat(self) -> bool:
+        """Whether a message with an id may repeat one that an earlier attempt sent without an id."""
+        return self._resends in (Resends.UNDECIDED, Resends.REPEATS)
 
     @property
     def may_lose_message(self) -> bool:
-        """Whether a message without an id may be a new one, although an earlier attempt sent an equal one.
+        """Whether a message may be a new one, although an earlier attempt sent an equal one without an id.
 
         It is a repeat if the step is only `send_message`, or runs again only for its result.
         """
-        if not self._has_sent_before or self.is_late:
+        if self._resends in (Resends.NONE, Resends.REPEATS) or self.is_late:
             return False
         function = self.operation.undo if self.is_undo else self.operation.function
         return function is None or workflow_method(function) is None
@@ -282,7 +296,7 @@ class Attempts:
     async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
         """Return the fields of the outcome. Raises Halted, or an error that should be retried."""
         step, self._sent = f"{self.operation.entry.type} {self._name}", None
-        self._has_sent_before = self.execution.children.has_sent(self.operation.entry, is_undo=self.is_undo)
+        self._resends = self.execution.children.resends(self.operation.entry, is_undo=self.is_undo)
         try:
             with self._span(number) if has_tracer() else nullcontext():
                 result = await self.execution.redelivery.attempt(

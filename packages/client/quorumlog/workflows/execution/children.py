@@ -9,10 +9,11 @@ import secrets
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import Final, Protocol
 
 from ..._protocol.entries import Entry
-from ..._protocol.holds import ACCEPT_REPEATS
+from ..._protocol.holds import ACCEPT_REPEATS, NEW_MESSAGES
 from ..journal.journal import Journal
 from ..replay.outcomes import Ended
 from ..replay.replay import Replay
@@ -21,6 +22,18 @@ REQUESTS_MAX: Final = 10_000
 """The limit on `request` entries per journal. Further requests are sent without an entry."""
 
 logger = logging.getLogger("quorumlog.workflows")
+
+
+class Resends(Enum):
+    """What it means if an attempt sends a message equal to one that an earlier attempt sent without an id."""
+
+    NONE = auto()
+    """No earlier attempt has sent anything."""
+    UNDECIDED = auto()
+    REPEATS = auto()
+    """An operator has run `tx accept`, so the message is dropped."""
+    NEW = auto()
+    """An operator has run `tx retry`, so the message is sent if it has an id."""
 
 
 class Parent(Protocol):
@@ -58,8 +71,8 @@ class Children:
         """The steps that await each child."""
         self._requests: dict[tuple[str, ...], Entry] = {}
         self._unstored_requests: set[tuple[str, ...]] = set()
-        self._accepted_requests: set[tuple[str, ...]] = set()
-        """The requests of the steps whose equal messages an operator has declared to be repeats."""
+        self._resends: dict[tuple[str, ...], Resends] = {}
+        """An operator's decision for each request that preceded it. Only `tx accept` overrides one."""
         self._reported_waits: dict[str, str] = {}
         """The waits reported to the coordinator, as child id to the id of the waiting step, or "" if none."""
 
@@ -77,7 +90,9 @@ class Children:
                 self._unstored_requests.discard(_key(entry))
                 self._execution.notify_stored(entry.id)
             elif (entry.kind, entry.type) == ("retry", ACCEPT_REPEATS):
-                self._accepted_requests = {*self._requests}
+                self._resends = dict.fromkeys(self._requests, Resends.REPEATS)
+            elif (entry.kind, entry.name) == ("retry", NEW_MESSAGES):
+                self._resends = dict.fromkeys(self._requests, Resends.NEW) | self._resends
             if entry.kind in ("request", "call") and entry.type == "start":
                 self.started.add(entry.name)
 
@@ -119,11 +134,10 @@ class Children:
         await self._execution.until_stored(entry.id, lambda: key not in self._unstored_requests)
         return self._requests[key].data
 
-    def has_sent(self, step: Entry, *, is_undo: bool) -> bool:
-        """Return whether any attempt of a step, or of its compensation, has sent an event or a message,
-        unless an operator has accepted its repeats since."""
+    def resends(self, step: Entry, *, is_undo: bool) -> Resends:
+        """Return how the next attempt of a step, or of its compensation, treats equal messages."""
         key = step.id, step.undo if is_undo else "", "send", ""
-        return key in self._requests and key not in self._accepted_requests
+        return self._resends.get(key, Resends.UNDECIDED) if key in self._requests else Resends.NONE
 
     def has_run_any(self, step: Entry) -> bool:
         """Return whether a step may have requested a workflow run, in this or another cluster."""
