@@ -221,7 +221,7 @@ task() {
 
 # Installs plyvel, this package if it is stale, and the other packages of the group, all at the same time.
 install_all() {
-    local group=$1 is_stale=$2 needed job jobs=() status=0
+    local group=$1 is_stale=$2 needed job jobs=() lazily="" status=0
     needed=$(requirements "$group")
     if $is_stale; then
         task "installed quorumlog" pip_install --no-deps --config-settings editable_mode=compat -e "$top" &
@@ -230,7 +230,9 @@ install_all() {
     # What pip builds may name libraries in .venv, so it must not reach other environments through pip's cache.
     grep ^plyvel <<<"$needed" | task "installed LevelDB" pip_install --no-deps ${tools:+--no-cache-dir} -r /dev/stdin &
     jobs+=($!)
-    grep -v ^plyvel <<<"$needed" | task "installed the Python packages" pip_install -r /dev/stdin || status=1
+    # The tools for tests have thousands of modules that nothing imports. Python compiles the others when it needs them.
+    [[ $group == runtime ]] || lazily=--no-compile
+    grep -v ^plyvel <<<"$needed" | task "installed the Python packages" pip_install $lazily -r /dev/stdin || status=1
     for job in "${jobs[@]}"; do wait "$job" || status=1; done
     [[ $status -eq 0 ]] || return 1
     # The editable installation puts the top of the tree on Python's path, but not the library for services.

@@ -61,7 +61,7 @@ def test_key_distributions() -> None:
             Keys.parse(count, text)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("exponent", [0.5, 0.99, 1.0, 2.0])
 def test_zipf_is_as_frequent_as_its_law_says(exponent: float) -> None:
     n, draws = 20, 100_000

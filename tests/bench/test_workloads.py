@@ -90,6 +90,7 @@ def test_the_table_has_a_row_for_every_workload(report: dict[str, Any]) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_the_axis_covers_all_ratios(report: dict[str, Any]) -> None:
     assert drawn(draw, report).axes[0].get_xlim() == (0.25, 16)
     assert drawn(draw, report | {"points": []}).axes[0].get_xlim() == (0.5, 2)

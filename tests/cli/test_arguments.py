@@ -36,7 +36,7 @@ def test_an_empty_variable_names_no_endpoints(monkeypatch: pytest.MonkeyPatch) -
         assert endpoints_text(parse("get", "k")) == "127.0.0.1:2379"
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("arguments", "key", "value"),
     [
@@ -71,6 +71,7 @@ def test_the_command_is_found_without_parsing() -> None:
     assert find_command(["--version"]) is None
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("flag", ["-h", "--help"])
 def test_help_is_about_the_command_that_follows_or_about_all(
     flag: str, capsys: pytest.CaptureFixture[str]

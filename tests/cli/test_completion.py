@@ -13,7 +13,7 @@ echo "${COMPREPLY[@]}"
 """
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("words", "completed"),
     [

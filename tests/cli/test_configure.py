@@ -212,6 +212,7 @@ def test_the_metrics_port_is_opened_on_request_also_in_a_directory_of_0_7() -> N
     assert "--replace-settings" in text_of("hosts/n3/install.sh")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("old", "address", "listens"),
     [(HOSTS[0], "db9.example", "[::]"), (HOSTS[1], "10.0.0.9", "[::]"), (HOSTS[2], "fd00::9", "[fd00::9]")],
@@ -448,6 +449,7 @@ def test_a_restore_keeps_edits_and_clients_while_hosts_swap_addresses(tmp_path: 
     assert int(text_of("hosts/n3/first-start").split()[1]) > int(first.split()[1])
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("later", ["--renew", "--renew n3", "--move n1=10.0.0.9", "--metrics"])
 def test_no_later_change_of_a_host_carries_a_restore(tmp_path: Path, later: str) -> None:
     snapshot_file(tmp_path)

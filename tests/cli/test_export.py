@@ -183,6 +183,7 @@ def test_more_keys_and_bytes_than_a_txn_takes(run, client, key, file) -> None:
     assert stored(client, key) == {name.encode(): value.encode() for name, value in pairs.items()}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("options", [(), ("--dry-run",)])
 def test_a_value_above_the_limit_of_the_server_prevents_every_write(run, client, key, file, options) -> None:
     file.write_bytes(lines({f"{key}a": "v", f"{key}b": "v" * 1_600_000}))
@@ -229,6 +230,7 @@ def test_a_key_keeps_its_lease_until_that_ends_in_this_cluster(run, client, key,
     assert run("import", file, "--drop-leases")[0] == 0 and client.get(key).lease == 0
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("command", [("export",), ("get", "-o", "json")])
 def test_a_compacted_cluster_still_knows_its_ended_leases(run, ours, key, file, command) -> None:
     with SyncClient(ours, timeout_s=60) as client:
@@ -270,6 +272,7 @@ def test_another_cluster_is_told_by_its_history_or_its_id(run, ours, file, has_s
         assert run("import", file, at=ours)[0] == 0 and client.get("k").lease == 7
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_to_etcd", [False, True])
 def test_keys_move_to_another_cluster_with_their_ttl(run, etcd, ours, key, file, is_to_etcd) -> None:
     def leases(client: SyncClient) -> dict:
@@ -365,7 +368,7 @@ def test_an_earlier_import_does_not_make_a_lease_local(run, ours, file, has_same
         assert run("import", file, at=ours)[0] == 0 and client.get("token").lease == 7
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("source", "restored_from", "is_renewed"),
     [
@@ -428,7 +431,7 @@ def test_a_filtered_export_moves_to_a_compacted_cluster(run, client, ours, key, 
         assert [target.lease_status(kv.lease).ttl_s for kv in target.get_prefix(key)] == [600, 601, 602]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.parametrize("restored", [["side"], ["live"], ["side", "live"]], ids="+".join)
 def test_the_keys_of_a_backup_keep_the_state_of_their_leases(
@@ -486,6 +489,7 @@ def test_a_script_removes_the_lease_from_every_line(run, client, key, file) -> N
     assert run("import", file)[0] == 0 and client.get(key).lease == 0
 
 
+@pytest.mark.slow
 def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, monkeypatch) -> None:
     monkeypatch.setattr(Client, "lease_keep_alive", renew := AsyncMock(return_value=600))
     client.put(key, "v", ttl_s=600)
@@ -496,6 +500,7 @@ def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, mo
         assert run("import", file)[0] == 0 and renew.call_count == renewals
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("ahead", [0, 2**60])
 def test_an_unknown_lease_without_a_ttl_prevents_every_write(run, client, key, file, ahead) -> None:
     revision = client.put("other").header.revision + ahead

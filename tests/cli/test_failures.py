@@ -175,6 +175,7 @@ def test_closed_standard_streams(etcd: str, key: str, closed: int) -> None:
     assert_one_line(no_input, 2, "standard input is closed")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("command", "fate"), [(("put", "k", "v"), "; the write may have been applied"), (("get", "k"), "")]
 )

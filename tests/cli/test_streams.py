@@ -18,7 +18,7 @@ os.write(int(sys.argv[1]), b"%d %d" % (found, sum(os.path.samestat(t, null) for 
 """
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("closed", list(chain.from_iterable(combinations(range(3), n) for n in range(4))))
 def test_numbers_of_closed_streams_are_taken(closed: tuple[int, ...]) -> None:
     read_end, write_end = os.pipe()

@@ -196,6 +196,7 @@ def test_a_reason_for_attention_is_shown_in_full(run: Run, fake: FakeCoordinator
     assert reason in ok(run("show", "t", at=fake)) and reason in ok(run("list", at=fake))
 
 
+@pytest.mark.slow
 def test_list_has_a_line_for_each_and_says_how_to_get_the_next_page(run: Run, fake: FakeCoordinator) -> None:
     fake.add(
         stuck_saga(),
@@ -268,6 +269,7 @@ def test_users_text_is_never_active_in_a_terminal(run: Run, fake: FakeCoordinato
     assert_one_line(run("show", HOSTILE + "?", at=fake), 1, "there is no transaction")
 
 
+@pytest.mark.slow
 def test_mistakes_are_explained(run: Run, fake: FakeCoordinator) -> None:
     assert_one_line(run("show", "4712", at=fake), 1, "there is no transaction 4712")
     assert_one_line(run("show", "", at=fake), 2, "not a valid transaction id")
@@ -390,7 +392,7 @@ def acted(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> list[tuple]
     return actions
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("words", "parameters", "value"),
     [
@@ -420,6 +422,7 @@ def test_a_filter_accepts_no_step_after_a_restore(run: Run, fake: FakeCoordinato
     assert run("accept", "a", "--reason", "why", "--yes", at=fake).status == 0
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     "words",
     [
@@ -545,6 +548,7 @@ def changed(fake: FakeCoordinator) -> list[str]:
     return sorted(path.split("/")[3] for method, path in fake.requests if method == "POST")
 
 
+@pytest.mark.slow
 def test_a_filter_first_shows_how_many_it_concerns(
     run: Run, many: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -650,7 +654,7 @@ def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
         assert fake.status["is_paused"] is is_paused
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("kind", "status", "can_search", "warns"),
     [
@@ -810,7 +814,7 @@ def test_another_node_is_asked_if_one_cannot_serve(run: Run, fake: FakeCoordinat
         assert "has resumed" in run("resume", "--yes", at=f"{cut_off.url},{fake.url}").text
 
 
-@pytest.mark.sampled(cases=7)
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize(
     "command",
     ["list", "show", "timeline", "retry", "rollback", "stop", *REPAIRS, "resume", "export", "top", ""],
@@ -849,6 +853,7 @@ async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
         assert_one_line(outcome, 1, "there is no transaction nobody")
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("ack", "status", "said"),
     [

@@ -108,6 +108,7 @@ def test_a_saga_whose_test_would_make_other_calls(fields, why) -> None:
         list(as_test(SAGA | fields))
 
 
+@pytest.mark.slow
 def test_a_workflow_that_received_an_event_and_has_a_name_of_the_test(tmp_path, monkeypatch) -> None:
     (tmp_path / "exported_shop.py").write_text(
         "from quorumlog import Workflows\n"

@@ -51,6 +51,7 @@ async def listed(run, *options: str) -> list[str]:
     return [each["gid"] for each in json.loads(ok(await run("list", "-o", "json", *options)))["transactions"]]
 
 
+@pytest.mark.slow
 async def test_a_list_is_full_although_its_pages_are_short(run) -> None:
     assert await listed(run, "--service", "shop") == SHOP
     page = json.loads(ok(await run("list", "--service", "shop", "--limit", "3", "-o", "json")))

@@ -237,6 +237,7 @@ def test_any_field_of_any_record(caplog):
                 damage(Write(puts={key: value}), key, caplog, while_running=number % 2 == 0)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("while_running", [False, True])
 def test_stray_keys(caplog, while_running):
     caplog.set_level(logging.ERROR, checked_kv.__name__)
@@ -374,7 +375,7 @@ def deletion(prefix: str) -> Write:
     return Write(deleted_ranges=[(prefix, prefix_end(prefix))])
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_listed", [True, False], ids=["each change arrives", "the changes are lost"])
 @pytest.mark.parametrize("prefix", [P, keys.REGISTRY, keys.STATUS, keys.GROUP])
 @virtually
@@ -397,6 +398,7 @@ async def test_any_range_may_be_deleted(prefix, is_listed):
         assert (workflows.run_key("shop", "flow") in world.disk.items) != are_gone
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("while_running", [False, True])
 @virtually
 async def test_deleting_its_state_deletes_an_unfinished_transaction(while_running):

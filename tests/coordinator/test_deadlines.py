@@ -127,7 +127,7 @@ async def busy_world_with_node(world):
     return node
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", [Saga, Tcc, Xa, CheckBack, DelayedMessage, DtmWorkflow])
 @pytest.mark.parametrize(
     ("cut_s", "arrives_s", "others_idle"),

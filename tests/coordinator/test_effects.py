@@ -132,6 +132,7 @@ async def test_what_was_undecided_in_a_backup(begun, expected: bool) -> None:
         assert await may_be_committed(world) is expected
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     ("steps", "refused", "expected"),
     [

@@ -30,7 +30,7 @@ def assert_safe(result):
     assert result.violation is None, "\n".join(["", *result.trace])
 
 
-@pytest.mark.sampled(cases=15)
+@pytest.mark.sampled(cases=8)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_short_run_is_safe(name):
     assert_safe(explore(StateSpace(MODELS[name], NO_BUG), SHORT_RUN_STATES))

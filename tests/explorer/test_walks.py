@@ -28,6 +28,7 @@ def assert_walks_pass(first, capsys):
     assert main(["--walks", f"{first}:{first + SEEDS_IN_A_TEST}"]) == 0, capsys.readouterr().out
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("first", range(0, SHORT_RUN_SEEDS, SEEDS_IN_A_TEST))
 def test_the_walks_of_the_short_run_pass(first, capsys):
     assert_walks_pass(first, capsys)

@@ -247,7 +247,7 @@ def test_a_statement_as_the_whole_work(shop: Shop) -> None:
     assert shop.sold() == 1
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 def test_messages_from_the_work_to_a_relay(shop: Shop) -> None:
     shop.use(outbox.create_table)
     url = f"http://127.0.0.1:{free_port()}/nobody"
@@ -264,7 +264,7 @@ def test_messages_from_the_work_to_a_relay(shop: Shop) -> None:
     assert not shop.use(outbox.drop, message)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 def test_reservations(shop: Shop) -> None:
     shop.use(reservations.create_table)
     shop.call("action")  # sells the apple with the id 1

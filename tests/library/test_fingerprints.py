@@ -76,7 +76,7 @@ def test_only_a_hash_is_sent_which_no_release_may_change() -> None:
     assert "ada 30" not in f"{saga} {saga.to_wire()}"
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", [Saga, Message, Tcc, Xa])
 async def test_it_decides_before_and_after_a_purge(shop: Shop, kind: Any) -> None:
     retried = AlreadyCommitted if kind in (Tcc, Xa) else None

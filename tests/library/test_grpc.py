@@ -132,6 +132,7 @@ async def call(address, gid, op, amount=30, account=None, method="Move"):
             return error.code().name, error.details()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", KINDS)
 async def test_the_barrier(kind, bank, tmp_path):
     async with service(kind, bank.connect, tmp_path) as address:
@@ -147,6 +148,7 @@ async def test_the_barrier(kind, bank, tmp_path):
     assert bank.balance() == START
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", KINDS)
 async def test_work_that_reports_an_error_is_not_committed(kind, bank, tmp_path):
     async with service(kind, bank.connect, tmp_path) as address:

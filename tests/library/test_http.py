@@ -225,7 +225,7 @@ async def test_answers_that_are_none(
     assert (reply.status, reply.was_sent, problem in reply.text) == (0, True, True), reply
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("make_ca", [make_intermediate_authority, make_plain_authority])
 async def test_https_needs_a_certificate_that_the_system_trusts(
     send: Send, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, make_ca

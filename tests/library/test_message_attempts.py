@@ -260,6 +260,7 @@ async def test_a_retry_does_not_lose_its_steps_to_the_withdrawal_of_the_first_pr
         assert (await shop.send(1), await shop.outcome()) == (1, paid(1))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("obstacle", ["a sender that takes no digest", "no subscriber", "the limit"])
 @virtually
 async def test_an_attempt_that_could_not_be_delivered_does_not_commit(obstacle: str) -> None:

@@ -98,7 +98,7 @@ async def test_the_retry_of_a_finished_transaction_succeeds(kind: str, is_concur
         )
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", KINDS)
 @virtually
 async def test_only_the_same_amount_finishes_half_a_transfer(kind: str) -> None:
@@ -110,6 +110,7 @@ async def test_only_the_same_amount_finishes_half_a_transfer(kind: str) -> None:
         assert (await transfers.deliver(FIRST), transfers.ledgers) == ("succeed", PAID)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", ["saga", "msg", "workflow"])
 @pytest.mark.parametrize(
     "events", [7, *(pytest.param(each, marks=pytest.mark.slow) for each in range(16) if each != 7)]
@@ -128,7 +129,7 @@ async def test_a_crash_of_the_retry_does_not_lose_what_a_barrier_has_reported(ki
         assert (await transfers.deliver(SECOND), transfers.ledgers) == ("attention", DEBITED)
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", ["saga", "workflow"])
 @pytest.mark.parametrize("slow", ["", "a", "b"])
 @virtually
@@ -155,6 +156,7 @@ async def test_an_operator_finishes_the_earlier_attempt() -> None:
         assert (await transfers.end(), transfers.ledgers["c"]) == ("succeed", [])
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("then", ["step", "continue", "refuse"])
 @virtually
 async def test_a_workflow_halts_where_nothing_can_be_looked_up(then: str) -> None:
@@ -174,7 +176,7 @@ async def test_a_workflow_halts_where_nothing_can_be_looked_up(then: str) -> Non
         assert (transfers.ledgers, transfers.confirmed) == (DEBITED, [])
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", ["saga", "tcc"])
 @pytest.mark.parametrize(("order", "down"), [("bca", ""), (BANKS, "a"), (BANKS, "b"), (BANKS, "c")])
 @virtually
@@ -217,7 +219,7 @@ async def test_a_bank_whose_clock_is_behind_does_not_take_new_work_for_old() -> 
         assert (await transfers.deliver(FIRST), transfers.confirmed) == ("succeed", [FIRST, FIRST])
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("clock_behind_s", [0, 20])
 @pytest.mark.parametrize("kind", ["saga", "tcc", "workflow"])
 @virtually

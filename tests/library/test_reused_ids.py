@@ -262,6 +262,7 @@ async def test_a_message_needs_attention_if_only_its_check_back_meets_the_work(v
     await village.stop_flagged("prepared")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("concurrent", [False, True])
 async def test_only_an_operator_compensates_what_may_be_the_first_use(new_cluster, concurrent: bool) -> None:
     async with new_cluster() as village:
@@ -322,6 +323,7 @@ async def test_a_block_needs_attention_unless_it_is_the_same(new_cluster, bank: 
     assert bank.balance() == START - 10
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("earlier", "amount", "expected"),
     [(["try", "confirm"], 10, True), (["try", "cancel"], 10, False), ([], START + 1, False)],
@@ -381,6 +383,7 @@ async def test_the_digest_is_in_the_record_that_no_release_rewrites(village: Vil
 # --- a block that has committed ---
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", [Tcc, Xa])
 async def test_a_committed_block_never_runs_again(village: Village, kind: Any) -> None:
     runs = []
@@ -388,6 +391,7 @@ async def test_a_committed_block_never_runs_again(village: Village, kind: Any) -
     assert (await village.block(kind, runs.append), runs) == (AlreadyCommitted, [])
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("amount", "raised"), [(10, None), (25, AlreadyCommitted)])
 async def test_another_block_commits_meanwhile(village: Village, amount: int, raised: Any) -> None:
     def book(tries: Any) -> None:

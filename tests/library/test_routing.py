@@ -103,6 +103,7 @@ async def test_the_process_avoids_a_failed_node_until_it_works_again(nodes, ask,
             pass
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("check_status", [200, 404, 503], ids=["slow request", "no such route", "election"])
 async def test_a_request_stays_if_no_node_is_better(nodes, ask, monkeypatch, check_status: int) -> None:
     if check_status != 503:

@@ -290,6 +290,7 @@ def test_a_barrier_gets_the_time_of_a_restore_from_a_signed_call(
     assert verify(undo) == dict(parse_qsl(undo.query), quorumlog_restored="99999999999")
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize("framework", ["aiohttp", "django", "fastapi", "flask"])
 @pytest.mark.parametrize("kind", ["participant", "check_back", "reservations"])
 def test_each_view_takes_a_secret_and_checks_its_path(framework: str, kind: str, bank: Bank) -> None:

@@ -33,6 +33,7 @@ def check_gaps_are_reported(lines: list[str], count: int) -> int:
     return lost
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_blocking", [True, False])
 def test_a_full_queue_loses_its_oldest_lines_and_reports_them(is_blocking: bool) -> None:
     count = 3 * QUEUE_BYTES_MAX // LINE_BYTES

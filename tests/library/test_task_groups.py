@@ -26,6 +26,7 @@ async def fail_in_tasks(*errors: Exception) -> None:
             group.create_task(fail(error))
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("errors", "status"),
     [

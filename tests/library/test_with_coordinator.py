@@ -147,6 +147,7 @@ def lose_barrier_rows(town: Town) -> None:
         connection.commit()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", [Tcc, Xa])
 async def test_a_committed_block_says_so_once_the_ack_policy_is_met(town: Town, kind: Any) -> None:
     runs = []

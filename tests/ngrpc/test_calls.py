@@ -144,7 +144,7 @@ async def test_messages_of_any_size(stub: Any, echo: Any, size: int) -> None:
     assert len((await stub.Up([text, text])).text) == 2 * size + 1
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 async def test_many_at_a_time(stub: Any, echo: Any) -> None:
     texts = [echo.Text(text=str(number) * (number % 50)) for number in range(300)]
     assert await asyncio.gather(*map(stub.Once, texts)) == texts
@@ -205,6 +205,7 @@ async def _awaited(call: Any) -> Any:
     return await call
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
 async def test_compressed_both_ways(
     pair: tuple[Any, Any], echo: Any, events: asyncio.Queue[str], compression: grpc.Compression

@@ -33,6 +33,7 @@ def test_encodings_are_those_of_the_standard_tools() -> None:
     assert {way.name: int(way) for way in Compression} == {way.name: int(way) for way in grpc.Compression}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("encoding", [b"gzip", b"deflate"])
 def test_a_decompression_bomb_is_refused_before_it_fills_the_memory(encoding: bytes) -> None:
     packed = compress(bytes(16 * MIB), encoding)

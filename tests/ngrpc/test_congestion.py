@@ -107,6 +107,7 @@ def test_under_overload_the_connection_carries_responses_that_are_in_time():
     assert wire.outcomes == {"answered": 200}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("response_bytes", "reads"), [(30, False), (300, True)])
 def test_a_burst_that_fits_its_deadline_is_not_refused(response_bytes, reads):
     wire = Congested()

@@ -32,6 +32,7 @@ async def etcdctl(port: int, *arguments: str) -> tuple[str, str]:
     return answer.decode(), errors.decode() if process.returncode else ""
 
 
+@pytest.mark.sampled(cases=1)
 async def test_etcdctl_is_answered(serve: Serve) -> None:
     """A store of one dict, which cannot delete."""
     stored: dict[bytes, bytes] = {}
@@ -79,6 +80,7 @@ async def test_etcdctl_is_answered(serve: Serve) -> None:
     assert b"watch is canceled by the server" in (await watching.communicate())[1]
 
 
+@pytest.mark.sampled(cases=1)
 async def test_etcd_answers(etcd: str, key: str) -> None:
     async with ngrpc.insecure_channel(etcd) as channel:
 

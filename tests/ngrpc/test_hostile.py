@@ -139,6 +139,7 @@ async def test_what_is_no_http2_ends_its_connection(serve: Serve, service: Servi
     await check_others(port)
 
 
+@pytest.mark.sampled(cases=1)
 async def test_calls_that_are_cancelled_at_once(serve: Serve, service: Service) -> None:
     port = await serve(service.handlers())
     async with client_of(port) as client:
@@ -193,6 +194,7 @@ async def test_a_client_that_reads_late(serve: Serve, service: Service) -> None:
     assert {status: 3 < statuses.count(status) < 87 for status in statuses} == {b"0": True, b"8": True}
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_client_that_reads_nothing(serve: Serve, service: Service) -> None:
     port = await serve(service.handlers(), options=[("ngrpc.stalled_write_ms", 100)])
     async with client_of(port) as client:
@@ -380,6 +382,7 @@ async def test_a_server_pings_a_client_that_only_uploads(serve: Serve, service: 
         await until(upload)
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_connection_that_falls_silent(serve: Serve, service: Service) -> None:
     options = [("grpc.keepalive_time_ms", 50), ("grpc.keepalive_timeout_ms", 50)]
     port = await serve(service.handlers(), options=options)

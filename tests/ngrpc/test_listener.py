@@ -46,6 +46,7 @@ async def idle_clients(port: int, count: int) -> list[asyncio.StreamWriter]:
     return writers
 
 
+@pytest.mark.sampled(cases=1)
 async def test_connections_leave_the_last_descriptors(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
     port = await serve(HANDLERS, options=all_but(100))
     refused_from = next_descriptor() + 100
@@ -64,6 +65,7 @@ async def test_connections_leave_the_last_descriptors(serve: Serve, caplog: pyte
     await channel.close()
 
 
+@pytest.mark.sampled(cases=1)
 async def test_idle_connections_make_room_for_new_ones(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ServerLink, "silent_s", lambda link: 60.0)
     port = await serve(HANDLERS, options=all_but(100))

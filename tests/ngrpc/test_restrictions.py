@@ -49,7 +49,7 @@ async def test_an_intermediate_ca_admits_its_own_certificates_and_not_those_of_i
         assert [await is_served(port, name) for name in ("ada", "eve", "printer")] == [True, True, False]
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("client", [UNRESTRICTED, TLS_1_2], ids=["TLS 1.3", "TLS 1.2"])
 @pytest.mark.parametrize(
     ("restrictions", "reason"),
@@ -85,6 +85,7 @@ async def test_hosts_match_alternative_names_only(host: str, is_valid: bool) -> 
         assert await is_served(port, "ada") == is_valid
 
 
+@pytest.mark.sampled(cases=1)
 async def test_versions_and_cipher_suites() -> None:
     only_1_3 = Restrictions(min_version=TLSVersion.TLSv1_3)
     async with serving(only_1_3) as port:
@@ -96,6 +97,7 @@ async def test_versions_and_cipher_suites() -> None:
         tls.channel_credentials(restrictions=Restrictions(ciphers=("RC4-SHA",)))
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_new_crl_counts_at_once_and_a_damaged_one_does_not() -> None:
     async with serving(Restrictions(crl="empty.crl")) as port:
         assert await is_served(port, "bob")

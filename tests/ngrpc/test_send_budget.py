@@ -32,6 +32,7 @@ async def port(serve):
     return await serve(handlers, options=options)
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("path", [b"/unary", b"/stream"])
 async def test_an_unread_response_refuses_only_its_own_kind(serve, port, path):
     async with client_of(port, message_bytes_max=2**24) as client, client_of(port) as other:

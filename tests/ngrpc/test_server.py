@@ -367,6 +367,7 @@ async def test_a_slow_reader_gets_everything(serve: Serve) -> None:
 # Nothing is left behind --------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=1)
 async def test_calls_leave_no_garbage(serve: Serve) -> None:
     channel, call = caller(await serve({"/a": unary(echoed)}))
     await call(b"")

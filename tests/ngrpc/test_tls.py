@@ -64,6 +64,7 @@ async def test_both_sides_show_certificates(port: int) -> None:
     assert await ask(port, "ca.crt", "client.crt", "client.key") == b"client"
 
 
+@pytest.mark.sampled(cases=1)
 async def test_clients_without_a_valid_certificate_are_refused(port: int) -> None:
     for credentials in (
         ("ca.crt",),
@@ -76,6 +77,7 @@ async def test_clients_without_a_valid_certificate_are_refused(port: int) -> Non
         assert caught.value.code() is ngrpc.StatusCode.UNAVAILABLE, credentials
 
 
+@pytest.mark.sampled(cases=1)
 async def test_the_log_says_once_why_a_client_is_refused(
     port: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,6 +97,7 @@ async def test_the_log_says_once_why_a_client_is_refused(
     await until(lambda: len(caplog.records) >= 3)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.skipif(ngrpc.WHY_GRPCIO is not None, reason="grpcio reads the files once")
 async def test_a_changed_certificate_is_used(port: int, caplog: pytest.LogCaptureFixture) -> None:
     own = ("client.crt", "client.key")

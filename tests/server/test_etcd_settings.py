@@ -90,6 +90,7 @@ def test_every_flag_in_the_help_of_etcd_has_a_treatment() -> None:
         assert not default or is_switch == (default in ("'true'", "'false'")), name
 
 
+@pytest.mark.sampled(cases=6)
 @pytest.mark.parametrize("name", FLAGS)
 def test_a_flag_is_treated_as_the_table_says(name: str) -> None:
     treatment, variable = FLAGS[name], variable_name(name)
@@ -165,6 +166,7 @@ def test_the_yaml_file(name: str) -> None:
     assert settings(env={"ETCD_CONFIG_FILE": name}) == config
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize(
     ("text", "fault"),
     [

@@ -70,6 +70,7 @@ async def test_it_serves_reads_and_resumes_by_itself(tmp_path: Path, monkeypatch
     assert not list(elsewhere.iterdir())
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("free_bytes", "is_full"), [(400, True), (1500, False)])
 async def test_a_disk_is_full_even_if_the_member_has_freed_its_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, is_full: bool

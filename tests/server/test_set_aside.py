@@ -62,6 +62,7 @@ async def test_the_next_start_finishes_a_move_and_founds_nothing(tmp_path: Path)
     assert syncs > 8
 
 
+@pytest.mark.slow
 async def test_a_directory_with_the_log_of_another_has_no_owner(tmp_path: Path) -> None:
     one, other = await used(tmp_path / "one"), await used(tmp_path / "other")
     directory = DataDirectory.open(str(one))

@@ -195,7 +195,7 @@ def test_an_existing_member_keeps_settings_with_stray_characters(tmp_path: Path)
     assert [warning.split()[0] for warning in config.warnings] == ["--data-dir", "--initial-cluster-token"]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("path", ["~", "~/d", "~me/d", "$HOME/d", "${HOME}/d", "$STATE_DIRECTORY"])
 def test_a_data_directory_that_no_shell_has_expanded_stays_and_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
@@ -270,6 +270,7 @@ heartbeat-interval = 20
 """
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
 def test_a_file_is_the_same_however_it_was_saved(tmp_path: Path, save: Callable[[str], bytes]) -> None:
     for name, data in (("clean", FILE.encode()), ("saved", save(FILE.replace(" =", "\u00a0=")))):
@@ -310,7 +311,7 @@ def test_typographic_quotes_in_a_file_are_named(tmp_path: Path) -> None:
     assert "line 2" in fault and fault.endswith('did you mean "n1"?')
 
 
-@pytest.mark.sampled(cases=4)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("flag", "typed", "clean"),
     [
@@ -374,6 +375,7 @@ def test_tls_between_members_changes_no_id() -> None:
     assert "no TLS between members" in warning
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("host", ["10.0.0.{}", "[fd00::{}]", "n{}.example.org"])
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_a_directory_is_made_without_the_certificates_and_ports_of_its_member(scheme: str, host: str) -> None:

@@ -172,6 +172,7 @@ async def test_metrics_have_the_certificates_expiry_and_the_last_backup(url: str
     assert days_until(await timestamp("last_backup")) == 0
 
 
+@pytest.mark.slow
 def test_the_expiry_is_that_of_the_certificate_in_use(files: Path) -> None:
     make_certificate(files, "old")
     make_certificate(files, "new", days=20_000)  # years from 2050 on have another encoding

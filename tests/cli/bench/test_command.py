@@ -253,6 +253,7 @@ def test_a_slow_build_is_reported_before_the_table(tmp_path: Path, monkeypatch, 
     assert "WARNING: gRPC runs on grpcio" in before and "grpcio" not in after
 
 
+@pytest.mark.slow
 def test_each_row_is_printed_before_the_next_is_measured(tmp_path: Path, monkeypatch, capsys) -> None:
     printed = []
     results = iter([result(100), result(0, errors=1), result(), result()])
@@ -294,6 +295,7 @@ def restored_signals() -> Iterator[None]:
         signal.signal(number, handler)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.usefixtures("restored_signals")
 @pytest.mark.parametrize(("inherited", "status"), [(signal.SIG_IGN, 0), (signal.SIG_DFL, 130)])
 def test_a_hangup_ends_the_run_except_under_nohup(

@@ -220,6 +220,7 @@ async def waiting(stub, request, renewals):
     return call
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     ("steps", "code"),
     [

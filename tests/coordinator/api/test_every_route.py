@@ -302,6 +302,7 @@ async def test_a_worker_with_an_unbound_token_may_send_an_event_to_another_servi
         await api.ok("unbound submit", "POST /v1/workflows/send", body)
 
 
+@pytest.mark.slow
 @virtually
 async def test_the_routes_of_dtm_do_not_reach_the_workflows_of_workers() -> None:
     async with shop() as (world, api):

@@ -36,6 +36,7 @@ async def test_further_failures_are_no_change_and_a_repeated_request_succeeds(ac
             assert (await act(world, action, seen)).status == 200
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("action", [*ACTIONS[:2], "retry?reason=r", "skip?step=03/action&reason=r"])
 @virtually
 async def test_one_that_is_stuck_at_its_next_step_is_left_alone(action: str) -> None:

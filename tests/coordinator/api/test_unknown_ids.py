@@ -13,6 +13,7 @@ ROUTE = "POST /v1/unknown_ids"
 IDS = {"ids": ["finished", "never/ü", "open", "removed"]}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("may_pack", [False, True])
 @virtually
 async def test_an_id_is_known_until_its_tombstone_expires(monkeypatch, may_pack: bool) -> None:

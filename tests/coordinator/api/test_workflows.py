@@ -52,6 +52,7 @@ def shop(url: str, path: Path) -> tuple[Workflows, object]:
     return flows, order
 
 
+@pytest.mark.slow
 async def test_an_asynchronous_database_without_the_table_of_the_barrier(url: str, tmp_path: Path) -> None:
     engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'shop.db'}")
     flows = Workflows("shop", url)

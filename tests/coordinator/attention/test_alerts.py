@@ -101,6 +101,7 @@ async def test_a_cause_that_comes_back_is_notified_again() -> None:
         assert [notice.examples for _, notice in sent] == [("pay",), ("again",)]
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_call_in_flight_is_not_a_cause_of_its_own() -> None:
     async with World() as world:

@@ -59,7 +59,7 @@ class Waits:
         assert await self.have_ended() == (True, True)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @with_each_jump
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("size", "jumping"), [(1, [0]), (3, [0]), (3, [1]), (3, [0, 1, 2])], ids=str)
@@ -76,7 +76,7 @@ async def test_a_jump_changes_no_wait(size: int, jumping: list[int], jump_ms: in
         await waits.check_end_on_time()
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @with_each_jump
 @pytest.mark.parametrize("index", [0, 1])
 @virtually
@@ -104,6 +104,7 @@ async def test_an_outage_after_a_jump_prolongs_no_wait(jump_ms: int) -> None:
         await waits.check_end_on_time()
 
 
+@pytest.mark.sampled(cases=2)
 @with_each_jump
 @pytest.mark.parametrize("is_corrected", [False, True])
 @virtually

@@ -59,7 +59,7 @@ SCENARIOS = [
 ]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("ack", [UNMET_BEFORE_APPLY, UNKNOWN], ids=["unmet", "unknown"])
 @pytest.mark.parametrize("begin", SCENARIOS)
 @virtually

@@ -43,6 +43,7 @@ def answered_at(world, answers):
     return asked
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     ("first", "said", "status", "actions"),
     [

@@ -34,7 +34,7 @@ async def restart(world: World, *, is_killed: bool, down_s: int = 0) -> None:
     world.leader = world.nodes[0]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize(("nodes", "may_pack"), [(1, False), (3, True)])
 @virtually

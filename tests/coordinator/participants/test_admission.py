@@ -437,7 +437,7 @@ def test_a_queue_moves_when_another_executor_stops_calling(admission):
     assert dequeued == ["waits"]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(10))
 def test_the_fast_path_for_one_call_admits_the_same(seed):
     async def history(ask):

@@ -137,6 +137,7 @@ async def test_over_tls_an_early_answer_does_not_delay_other_requests(
     pool.close()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("make_ca", [make_intermediate_authority, make_plain_authority])
 async def test_any_ca_of_the_system_is_enough(tmp_path, pool, serve, monkeypatch, make_ca):
     make_ca(tmp_path)

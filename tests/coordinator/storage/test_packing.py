@@ -87,7 +87,7 @@ async def run(world: World, kind: str) -> None:
     await world.finished("g")
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "kind", ["saga", "retried", "long", "results", "msg", "tcc", "tcc of 20", "workflow"]
 )

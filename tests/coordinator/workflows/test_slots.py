@@ -74,6 +74,7 @@ async def test_every_claim_learns_that_the_outcome_of_their_write_is_unknown() -
         assert [(type(each), each.applied) for each in errors] == [(StoreUnavailable, "unknown")] * 3
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("idle_s", "started"), [(30, 0), (60, 2)])
 @virtually
 async def test_the_minute_of_a_rate_limit_passes_while_the_cluster_is_idle(idle_s: int, started: int) -> None:

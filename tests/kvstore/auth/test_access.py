@@ -86,6 +86,7 @@ def changed_keys(response) -> list[bytes]:
 # -- permissions ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=1)
 @BOTH_PATHS
 def test_puts_and_gets(server: Server, path) -> None:
     for key, may_read, may_write in ((b"a/1", 1, 1), (b"r/1", 1, 0), (b"w/1", 0, 1), (b"a0", 0, 0)):

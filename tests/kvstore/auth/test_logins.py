@@ -41,6 +41,7 @@ def now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_crowd_costs_one_verification_for_each_password() -> None:
     queue, bcrypt = slow_logins()

@@ -17,6 +17,7 @@ WRITES = {
 }
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(("method", "write"), WRITES.values(), ids=WRITES)
 def test_only_its_user_gets_a_stored_response(server: Server, method: str, write) -> None:
     server.apply(pb.PutRequest(key=KEY, value=b"private"))

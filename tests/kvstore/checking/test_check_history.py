@@ -255,7 +255,7 @@ SPOILS: Sequence[Spoil] = [
 WITH_LOGS = {acknowledged_and_in_no_log, doubled_in_the_log}
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("spoil", SPOILS, ids=lambda spoil: spoil.__name__)
 def test_one_change_is_found(spoil: Spoil) -> None:
     """The first run has no unknown outcomes. In the second one, the logs must settle some outcomes,

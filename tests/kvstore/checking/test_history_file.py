@@ -111,6 +111,7 @@ def test_events_can_be_written_as_they_happen() -> None:
     assert read_history(io.BytesIO(file.getvalue()), "h") == history
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32))
 def test_random_histories_survive(seed: int) -> None:
     operations = random_history(random.Random(seed), 40, lost_share=0.2)

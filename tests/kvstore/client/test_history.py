@@ -42,6 +42,7 @@ async def listed(events) -> list[tuple]:
     return found[1:] if found and found[0][0] == "COMPACTED" else found
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.usefixtures("version")
 async def test_lives_that_have_left_no_trace_are_listed(client: Client, key: str) -> None:
     expected = []

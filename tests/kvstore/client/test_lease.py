@@ -154,6 +154,7 @@ async def test_the_lease_of_a_lock_says_what_it_is(endpoint: str, key: str) -> N
             assert lease.id not in LOCK_LEASES, "its keys may outlive an outage"
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_lock_has_one_holder_and_a_rising_token(endpoint: str, key: str) -> None:
     holders = 0
     tokens: list[int] = []

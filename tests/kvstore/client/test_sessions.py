@@ -73,6 +73,7 @@ async def test_each_kind_of_write_takes_effect_once_and_gets_its_first_response(
     )
 
 
+@pytest.mark.slow
 async def test_many_writes_in_flight_take_effect_once(server) -> None:
     async with Lossy(server) as link, Client(link.endpoint, timeout_s=60) as client:
         link.lose()

@@ -52,7 +52,7 @@ def shorten_pages(store, monkeypatch):
     return shorten
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("limit", [13, 20, 2**63 - 1])
 @pytest.mark.parametrize(
     "options",

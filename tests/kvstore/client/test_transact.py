@@ -172,6 +172,7 @@ def test_an_exception_writes_nothing(blocking, key, error):
     assert blocking.get(key) is None
 
 
+@pytest.mark.sampled(cases=1)
 def test_threads_lose_no_update(blocking, key):
     def increment(tx):
         count = int(kv.value) + 1 if (kv := tx.get(key)) else 1

@@ -261,6 +261,7 @@ async def test_undo_to_gives_a_holder_its_deleted_key_back(client: Client, key: 
         assert (await client.undo_to(lock.token, prefix=key)).restored.keys == [lock.key]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_moved", [False, True])
 async def test_an_expired_key_does_not_block_undo_to(client: Client, key: str, is_moved: bool) -> None:
     lease = await client.lease_grant(600)

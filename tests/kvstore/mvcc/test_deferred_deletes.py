@@ -130,6 +130,7 @@ class CountedIterator:
 # -- applying it
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("keys", "has_index"), [(2000, False), (KEYS, False), (KEYS, True)])
 async def test_applying_it_costs_the_same_whatever_its_size(store: Store, keys: int, has_index: bool) -> None:
     """The cost is counted in yields, records read and records written. The index's cache holds all of 2,000
@@ -245,6 +246,7 @@ async def test_a_repeated_delete_does_not_scan_deleted_records(store: Store) -> 
     assert pauses > KEYS / 256 and result.deleted == 1
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("slices", [0, 20, 70])
 def test_what_a_txn_put_after_its_delete_is_found(store: Store, slices: int) -> None:
     """Such a key has the same revision as the txn's range tombstone, and is alive."""
@@ -338,6 +340,7 @@ async def test_a_txn_sees_it_as_written(store: Store) -> None:
     assert [each.response_range.count for each in result.responses[1:]] == [1, 0, 1, 0]  # type: ignore[attr-defined]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("slices", [0, 3, 1000])
 async def test_the_count_is_of_keys_that_lived_at_the_delete(store: Store, slices: int) -> None:
     """It does not matter what was written or deleted there since, or how late the count is requested."""
@@ -506,7 +509,7 @@ async def test_tombstones_are_written_once_there_is_space(store: Store) -> None:
     await until(lambda: tombstones(store, store.revision) == 1000)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("slices", [0, 1, 5, 8])
 async def test_a_compaction_in_the_middle_of_the_tombstones(store: Store, slices: int) -> None:
     """Those that were written go, too. A watch from this revision on gets all events, or learns that it

@@ -66,6 +66,7 @@ async def watched(store):
     return events
 
 
+@pytest.mark.sampled(cases=7)
 @pytest.mark.parametrize("slices_before", [0, 1, 20])
 @pytest.mark.parametrize("name", WRITES)
 async def test_the_events_stay_the_same_throughout_the_sweep(store, name, slices_before):

@@ -125,6 +125,7 @@ def list_beside_writes(store, earlier_writes, hidden=None) -> None:
         fill(store, PutRequest(key=one), PutRequest(key=two + b"+"), DeleteRangeRequest(key=three))
 
 
+@pytest.mark.sampled(cases=1)
 @needs_key_index
 @pytest.mark.parametrize("hidden", [None, Span(b"kx", b"ky")])
 def test_a_list_reads_each_key_once_and_each_event_once_per_member(store, reads, hidden) -> None:

@@ -66,7 +66,7 @@ def slice_that_writes(store):
             store.sweep_slice()
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_each_slice_leaves_the_same_records_as_with_seeks(store, tmp_path, monkeypatch, seeks, seed):
     """So a crash, a snapshot or another release can meet no state that is peculiar to the scan."""

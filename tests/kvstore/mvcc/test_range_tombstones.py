@@ -214,6 +214,7 @@ async def test_both_large_deletes_of_one_txn_are_remembered(
     again.close()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("put_first", [True, False])
 async def test_a_delete_to_the_open_end_beside_a_put(store: Store, put_first: bool) -> None:
     """This is the one pair that the check for keys changed twice accepts, as etcd's does."""
@@ -248,6 +249,7 @@ async def test_a_txn_that_fails_after_it_has_deleted_nothing(
     assert (await ask(store, RangeRequest(key=b"k", range_end=b"l", count_only=True))).count == 2000
 
 
+@pytest.mark.slow
 async def test_one_after_another_and_over_each_other(store: Store, tmp_path: Path) -> None:
     """Large deletes act like small ones, however they are grouped. The hash covers every record and its
     place."""

@@ -97,6 +97,7 @@ class Member:
         return response
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     "read",
     [

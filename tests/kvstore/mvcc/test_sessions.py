@@ -175,7 +175,7 @@ def test_a_malformed_command_changes_nothing(store, data) -> None:
     assert store.revision == 2 and not len(store.sessions)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(5))
 async def test_members_agree_whether_or_not_they_restart(tmp_path, monkeypatch, seed) -> None:
     """Also on which sessions and responses they drop."""

@@ -135,6 +135,7 @@ TXNS = {
 }
 
 
+@pytest.mark.sampled(cases=17)
 @pytest.mark.parametrize("name", TXNS)
 def test_txn_rules(pair: Pair, name: str) -> None:
     pair.same("KV/Txn", TxnRequest(success=TXNS[name]))

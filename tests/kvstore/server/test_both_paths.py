@@ -227,13 +227,13 @@ def entries_of_burst(path, metadata, user, command_kinds=tuple(CommandKind)):
     return run_virtually(run())
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @CLIENTS
 def test_writes_that_arrive_together_share_entries(tmp_path, metadata, user):
     assert entries_of_burst(tmp_path, metadata, user) == {"PUTS": 1, "TXNS": 1, "WRITES": 3}
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @CLIENTS
 def test_plain_writes_share_entries_without_the_extension(tmp_path, monkeypatch, metadata, user):
     monkeypatch.setattr(accelerated, "routines", None)
@@ -241,7 +241,7 @@ def test_plain_writes_share_entries_without_the_extension(tmp_path, monkeypatch,
     assert entries == {"PUTS": 1, "TXNS": 1, "PUT": 64, "TXN": 64, "DELETE_RANGE": 64}
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @CLIENTS
 def test_the_log_gets_only_batches_that_all_members_know(tmp_path, metadata, user):
     entries = entries_of_burst(tmp_path, metadata, user, (CommandKind.PUTS,))

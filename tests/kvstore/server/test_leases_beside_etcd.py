@@ -56,6 +56,7 @@ def keep_alive(client: Client, *ids: int) -> list[LeaseKeepAliveResponse]:
     return [LeaseKeepAliveResponse.FromString(each) for each in call(requests, timeout=20)]
 
 
+@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize(
     ("ttl_s", "lease_id"),
     [(60, 1), (1, 2), (0, 3), (-5, 4), (TTL_S_MAX, 5), (TTL_S_MAX + 1, 6), (2**63 - 1, 7), (9, -8)],

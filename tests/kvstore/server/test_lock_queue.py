@@ -102,7 +102,7 @@ def simulate(path: Path, seed: int) -> None:
         store.close()
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(4))
 def test_one_at_a_time_and_everybody_in_the_end(tmp_path: Path, seed: int) -> None:
     simulate(tmp_path, seed)

@@ -106,6 +106,7 @@ async def test_a_range_spares_the_prefix(client):
         assert await stored(client) == sorted({*RESERVED, *OTHERS} - {*deleted})
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("end", [b"r/b", b"\0"])
 async def test_a_large_range_spares_the_prefix(client, end):
     await asyncio.gather(*(client.put(f"many/{number}") for number in range(LARGE_DELETE_KEYS + 1)))

@@ -60,6 +60,7 @@ def outcomes(*requests, after_50_s=lambda: None):
     return run_virtually(run())
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("timeout_s", [51, None])
 def test_a_read_waits_for_memory_until_its_deadline(context, timeout_s):
     fill(context.store, *(PutRequest(key=b"%d" % i, value=LARGE.value) for i in range(50)))

@@ -223,6 +223,7 @@ async def test_a_lease_that_is_revoked_during_its_renewal_is_not_renewed(store: 
     assert [reply.TTL async for reply in LeaseService(context).keep_alive(requests(), LocalCall())] == [0]
 
 
+@pytest.mark.slow
 async def test_a_snapshot_is_installed_during_a_defragmentation(store: Store, other: Store) -> None:
     filled(store, 1000)
     filled(other, 2000)

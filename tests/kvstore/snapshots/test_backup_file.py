@@ -50,6 +50,7 @@ def in_chunks(*chunks: list[tuple[bytes, bytes]]) -> bytes:
     return data + hashlib.sha256(data).digest()
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.binary(min_size=1, max_size=40), st.binary(max_size=2 * CHUNK_BYTES), max_size=20))
 def test_round_trip(records: dict[bytes, bytes]) -> None:
     data = written(sorted(records.items()))
@@ -212,6 +213,7 @@ def verified_while_written(path, data, piece_bytes):
         return verifier.finish(len(data))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("piece_bytes", [1, 7, 1000])
 def test_a_growing_file_gets_every_check(tmp_path, piece_bytes):
     data = in_chunks(SMALL[:1], SMALL[1:3], SMALL[3:])

@@ -138,6 +138,7 @@ async def test_the_background_work_goes_on_in_the_new_state(
     await until_removed(store)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("moment", ["unswept", "syncing"])
 async def test_waiting_for_a_removal_continues_on_the_new_state(
     store: Store, other: Store, monkeypatch: pytest.MonkeyPatch, moment: str
@@ -353,7 +354,7 @@ def test_nothing_is_begun_in_a_closed_store(tmp_path: Path) -> None:
 # -- shutdown during a switch
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("stage", ["begun", "written", "finished", "committed"])
 async def test_a_store_that_is_closed_in_the_middle(tmp_path: Path, other: Store, stage: str) -> None:
     store = Store(str(tmp_path / "closing"))

@@ -116,6 +116,7 @@ def test_at_each_step_of_a_switch(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     sender.close()
 
 
+@pytest.mark.slow
 def test_at_each_step_of_the_first_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "state"
     path.mkdir()

@@ -31,6 +31,7 @@ def key(number: int) -> bytes:
     return b"c\x00%06d" % number
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_repaired", [False, True])
 def test_a_deletion_that_leveldb_is_about_to_lose(tmp_path: Path, is_repaired: bool) -> None:
     """This shows LevelDB's fault itself, and that writing the key once more prevents it."""

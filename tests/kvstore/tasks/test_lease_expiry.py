@@ -259,7 +259,7 @@ async def test_the_clock_goes_on_during_a_round_and_a_failed_round_is_repeated(
     assert not clocked.store.leases
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("commit_s", "command_s", "windows"),
     [

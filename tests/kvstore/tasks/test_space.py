@@ -531,6 +531,7 @@ async def test_garbage_does_not_make_equal_disks_unequal(trio: Trio, monkeypatch
     assert not trio.members[3].watch._would_step_aside
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("size_bytes", [900, 5000])
 async def test_live_data_can_use_most_of_the_quota_under_updates(member: Member, size_bytes: int) -> None:
     store, random = with_value_files(member.store), Random(1)

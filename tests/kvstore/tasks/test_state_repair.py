@@ -141,6 +141,7 @@ async def test_a_member_that_has_missed_the_last_copy_rebuilds_its_state(cluster
     assert await content(cluster.stores[3]) == VALUES
 
 
+@pytest.mark.slow
 async def test_nobody_discards_a_state_if_all_copies_of_a_value_are_damaged(cluster):
     await cluster.forget_log()
     for member in cluster.ids:
@@ -169,6 +170,7 @@ async def test_a_single_member_refuses_what_would_wait_and_is_cured_by_an_overwr
     assert await content(store) == VALUES | {b"k1": b"new"}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("cluster", [1], indirect=True)
 @pytest.mark.parametrize("is_read", [False, True])
 async def test_a_single_member_with_its_whole_log_rebuilds_what_a_request_needs(cluster, is_read):

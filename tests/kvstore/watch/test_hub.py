@@ -223,7 +223,7 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     assert hub.watcher_count == hub.all_buffers.size_bytes == 0
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(5))
 async def test_each_watch_receives_every_change_once_and_in_order(
     store: Store, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -231,7 +231,7 @@ async def test_each_watch_receives_every_change_once_and_in_order(
     await run(store, monkeypatch, seed)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(5))
 async def test_the_same_where_deletes_are_kept(store, monkeypatch, seed) -> None:
     await run(with_value_files(store), monkeypatch, seed)

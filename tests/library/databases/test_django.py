@@ -213,6 +213,7 @@ def test_check_backs_and_reservations(theatre: Theatre) -> None:
     assert theatre.site.execute("SELECT free FROM shelf") == [(3,)]
 
 
+@pytest.mark.sampled(cases=1)
 @everywhere
 async def test_the_relay_has_a_connection_of_its_own(theatre: Theatre) -> None:
     delivered = asyncio.Event()
@@ -330,6 +331,7 @@ async def test_inside_a_test_case(theatre: Theatre, fake: FakeCoordinator) -> No
     assert theatre.site.execute("SELECT gid FROM dtm_barrier") == []
 
 
+@pytest.mark.sampled(cases=1)
 @with_xa
 @pytest.mark.parametrize(("decision", "seats"), [("commit", ["a"]), ("rollback", [])])
 async def test_xa(theatre: Theatre, fake: FakeCoordinator, decision: str, seats: list[str]) -> None:

@@ -21,6 +21,7 @@ from tests.library.databases.drivers import EVERY_LAYER, TAKE, Way, execute, way
 from tests.library.databases.everything import use_everything
 
 
+@pytest.mark.sampled(cases=1)
 @ways(layers=EVERY_LAYER)
 async def test_every_driver(way: Way) -> None:
     await use_everything(way, way.source())
@@ -61,6 +62,7 @@ async def test_pools_of_psycopg(way: Way) -> None:
     assert way.euros() == 40
 
 
+@pytest.mark.sampled(cases=1)
 @ways("postgres", "mariadb", "sqlite", layers="alone")
 async def test_rows_of_any_shape(way: Way) -> None:
     def connect_sqlite() -> Any:

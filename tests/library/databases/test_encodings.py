@@ -56,6 +56,7 @@ async def test_latin1(way: Way) -> None:
     await assert_only_foreign_text_is_refused(way, way.source(), "LATIN1")
 
 
+@pytest.mark.sampled(cases=1)
 @ways("mariadb", "mysql", layers="alone")
 @pytest.mark.parametrize("charset", ["latin1", "utf8"])
 async def test_character_sets_of_mysql_outside_strict_mode(way: Way, charset: str) -> None:

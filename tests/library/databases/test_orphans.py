@@ -39,6 +39,7 @@ def server(request: pytest.FixtureRequest, servers: Callable[[type[Server]], Ser
     server.end_all()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("server", [Postgres, Mariadb, SLOW_MYSQL], indirect=True)
 def test_only_what_nobody_will_end_is_listed(
     server: Server,

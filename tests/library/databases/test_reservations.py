@@ -17,6 +17,7 @@ def shelf(request: pytest.FixtureRequest, servers: Callable[[type[Server]], Serv
     return Shelf(servers(request.param).connect)
 
 
+@pytest.mark.sampled(cases=1)
 def test_concurrent_reservations_never_oversell(shelf: Shelf) -> None:
     answers = shelf.rush()
     assert answers.count("200 None") == 5, answers

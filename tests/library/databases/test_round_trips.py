@@ -11,6 +11,7 @@ from tests.library.fake_coordinator import FakeCoordinator
 from tests.support.servers import Mariadb, Postgres, Server
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", [Postgres, Mariadb, SLOW_MYSQL])
 async def test_the_statements_of_each_call(
     kind: type[Server], servers: Any, coordinator: FakeCoordinator

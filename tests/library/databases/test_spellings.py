@@ -65,6 +65,7 @@ def store(shelf, key, name, amount, *, expires=1):
     shelf.change(f"INSERT INTO quorumlog_reservations VALUES ({values})")  # noqa: S608
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("site", "key_type", "stored", "one", "other"),
     [

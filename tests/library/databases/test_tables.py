@@ -129,6 +129,7 @@ def test_it_does_not_wait_for_open_transactions(site, driver, caplog):
     assert not caplog.records
 
 
+@pytest.mark.sampled(cases=1)
 @on("postgresql", "mariadb", "mysql")
 def test_a_missing_index_is_not_worth_a_long_wait(site, caplog, monkeypatch):
     monkeypatch.setattr("quorumlog.databases.base.LOCK_TIMEOUT_S", 0)
@@ -235,7 +236,7 @@ def schemas(site):
     site.execute("DROP SCHEMA acme, shop CASCADE")
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @on("postgresql")
 @pytest.mark.parametrize(
     ("path", "privileges", "own"),

@@ -179,7 +179,7 @@ WRONG: dict[str, tuple[type[Server], Callable[[Server], Any], Callable[[Any], An
 }
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("name", WRONG)
 async def test_what_cannot_work_fails_at_the_first_call(name: str, servers: Any, url: str) -> None:
     kind, open_source, work, text = WRONG[name]

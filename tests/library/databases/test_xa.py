@@ -46,7 +46,7 @@ from tests.support.servers import Mariadb, Postgres, Server
 with_each_source = pytest.mark.parametrize("shop", sources(*SOURCES), indirect=True)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @with_each_source
 async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: FakeCoordinator) -> None:
     assert await shop.call("action") == 200
@@ -72,7 +72,7 @@ async def test_a_branch_with_a_listener_for_after_commit_is_refused(shop: Shop) 
     assert (shop.server.prepared(), shop.balance(), receipts) == ([], 100, [])
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @with_each_source
 async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
     assert await shop.call("action") == 200
@@ -93,7 +93,7 @@ async def test_a_branch_that_was_reported_as_lost_stays_lost(shop: Shop) -> None
     assert (await shop.call("rollback"), shop.server.prepared(), shop.balance()) == (200, [], 100)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @with_each_source
 async def test_any_exception_undoes_the_work(shop: Shop) -> None:
     def fail(handle: Any) -> None:

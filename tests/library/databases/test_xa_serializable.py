@@ -38,7 +38,7 @@ async def call(way: Way, source: Any, op: str, gid: str, *steps: str) -> Any:
     return await completed(await asyncio.to_thread(answer_call, *arguments))
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @ways("postgres", "mariadb", "mysql", drivers="psycopg psycopg-async asyncpg pg8000 pymysql")
 @pytest.mark.parametrize("setup", [(), ("SELECT 1",)], ids=["idle", "open transaction"])
 async def test_overlapping_branches(way: Way, coordinator: FakeCoordinator, setup: tuple[str, ...]) -> None:

@@ -137,6 +137,7 @@ async def test_work_that_a_rollback_would_not_undo(shop: Shop) -> None:
         assert await shop.call("action", shop.work(sql("DO (SELECT COUNT(*) FROM loose)"), sql(TAKE))) == 200
 
 
+@pytest.mark.sampled(cases=1)
 @shops("pymysql", "mysql pymysql")
 @pytest.mark.parametrize("prefix", ["tenant_", "t" * 60], ids=["short", "long"])
 async def test_two_databases_have_branches_of_one_name(shop: Shop, prefix: str) -> None:

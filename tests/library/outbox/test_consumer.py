@@ -94,6 +94,7 @@ async def test_it_takes_no_messages_before_its_database_works(account: Account, 
     assert not reader.subscribe.called
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_stored_message_does_not_wait_for_a_poll(account: Account, form: dict, monkeypatch) -> None:
     monkeypatch.setattr(scanner, "PAUSE_S_MIN", 3600.0)
     reader = Reader()
@@ -103,6 +104,7 @@ async def test_a_stored_message_does_not_wait_for_a_poll(account: Account, form:
             await until(lambda number=number: number in account.paid() and account.is_done())
 
 
+@pytest.mark.sampled(cases=1)
 async def test_stored_messages_follow_the_present_settings(account: Account, form: dict) -> None:
     account.url, right = f"{account.url}/mistyped", account.url
     async with consuming(account, Reader(record(1), record(2, "refuse")), failures_max=10_000):
@@ -121,7 +123,7 @@ async def test_a_message_of_release_0_10_0_keeps_its_url(account: Account) -> No
     assert account.paid() == [1]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("reverses", [False, True])
 async def test_a_change_of_reverse_or_of_the_form_repeats_nothing(
     account: Account, form: dict, reverses
@@ -132,6 +134,7 @@ async def test_a_change_of_reverse_or_of_the_form_repeats_nothing(
     assert (account.paid(), account.states()) == ([1, 2, 3], ["sent"] * 3)
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_reversal_waits_until_the_consumer_has_reverse_again(account: Account, form: dict) -> None:
     await consume(account, record(1, "refuse"), **form)
     account.execute("UPDATE quorumlog_outbox SET state = 'reversing', is_open = 1, due_unix_ms = 0")
@@ -147,6 +150,7 @@ async def test_other_relays_and_consumers_leave_its_messages_alone(account: Acco
     assert account.select("SELECT state, due_unix_ms FROM quorumlog_outbox") == [("waiting", 0)]
 
 
+@pytest.mark.sampled(cases=1)
 async def test_two_topics_under_one_name_keep_their_own_handlers(account: Account, form: dict) -> None:
     async with consuming(account, Reader(record(1, "fail")), reverses=False, **form):
         await until(lambda: account.status().stuck)
@@ -165,7 +169,7 @@ async def test_failures_are_logged_once_and_refusals_are_not(account: Account, f
     assert (caplog.text.count("will be retried"), caplog.text.count("has failed too often")) == (1, 1)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("has_function", "tombstones", "is_delivered"),
     [(False, None, True), (False, False, False), (True, None, False), (True, True, True)],

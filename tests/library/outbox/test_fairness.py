@@ -25,7 +25,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fairness, "WAITING_PER_DELIVERY", 2)
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "hanging",
     [

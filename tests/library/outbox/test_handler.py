@@ -47,6 +47,7 @@ async def test_messages_keep_the_order_of_their_keys(account, shares, sizes, key
     assert [outcomes(account.connect, f"m{n}@account")[0].state for n in (39, 40)] == ["done", "refused"]
 
 
+@pytest.mark.sampled(cases=1)
 async def test_a_refusal_in_an_exception_group_is_not_retried(account, shares):
     def pay(cursor, order):
         try:
@@ -129,6 +130,7 @@ async def test_a_commit_that_fails_counts_only_against_its_cause(account):
     assert (sorted(account.paid()), list(account.reversals)) == (sorted({*range(40)} - {30}), [30])
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("wrapper", [RuntimeError, Refused])
 async def test_an_error_of_the_database_in_a_batch_is_not_counted(account, sizes, wrapper):
     errors = [sqlite3.OperationalError("another message has the lock")]
@@ -226,6 +228,7 @@ class Basket(BaseModel):
     card: Annotated[str, AfterValidator(int)]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("reverses", [True, False])
 async def test_a_payload_that_does_not_fit_is_logged_with_its_fields_and_no_value(account, caplog, reverses):
     def pay(cursor, basket: Basket):
@@ -253,7 +256,7 @@ async def test_a_payload_that_only_the_next_deploy_knows_is_not_reversed(account
     assert (sorted(account.paid()), account.reversals) == (list(range(6)), {})
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("statements", "counts"),
     [

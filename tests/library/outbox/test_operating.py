@@ -181,6 +181,7 @@ async def test_a_message_that_must_not_be_delivered_stays_dropped(account, messa
 # --- forgetting ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_it_forgets_only_the_old_ids_of_its_own_finished_messages(account, monkeypatch):
     def rows():
         return set(account.select("SELECT gid, branch_id FROM dtm_barrier"))

@@ -36,6 +36,7 @@ async def test_a_backlog_costs_a_few_probes_and_drains_at_once(monkeypatch, tmp_
     assert world.producer.states() == ["sent"] * 40
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_single_deferred_message_backs_off_too(monkeypatch, tmp_path):
     world = Relaying(monkeypatch, tmp_path / "db", lambda _: OUTAGES["database"])

@@ -113,7 +113,7 @@ async def test_a_retry_waits_for_the_call_that_another_process_makes(account, mo
     assert overlaps == [0, 0]
 
 
-@pytest.mark.sampled(cases=1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_retries")
 async def test_a_failing_message_holds_up_only_its_key(account, form):
     await consume(account, *orders(30, 3, m4="fail"), left=9, **form)
@@ -124,6 +124,7 @@ async def test_a_failing_message_holds_up_only_its_key(account, form):
     assert account.paid()[-8:] == list(range(7, 30, 3))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize(
     "bad", [record(2, "fail", b""), record(2, key=b"", body=b"{")], ids=["fails", "garbage"]
@@ -181,6 +182,7 @@ async def test_an_outage_of_a_participants_database_changes_no_order(account, fa
     assert (account.paid(), errors) == (list(range(9)), [])
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("status", [502, 504])
 async def test_a_message_that_alone_gets_no_answer_is_stuck_and_holds_up_only_its_key(
     account, endpoints, status
@@ -295,7 +297,7 @@ async def run(account, reader, waiting, **options):
         await until(lambda: not reader.pending and account.status().waiting == waiting)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("concurrency", [1, 8])
 @pytest.mark.parametrize(("wrong", "right"), [("", "id"), ("di", "id"), ("id", "")])
 async def test_a_corrected_id_header_delivers_each_message_once(account, wrong, right, concurrency):

@@ -159,7 +159,7 @@ def test_a_key_may_be_a_number(producer: Producer, key: int) -> None:
     assert [message.payload for message in claim_some(producer)] == ["0"]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("key", ["", "k"])
 @pytest.mark.parametrize(("size", "least", "most"), [(10, 250, 512), (100_000, 30, 80), (1_000_000, 1, 9)])
 def test_what_is_claimed_for_kafka_has_a_limit_in_bytes(producer: Producer, key, size, least, most) -> None:

@@ -100,6 +100,7 @@ def test_a_consumer_with_its_own_database_reverses(shop, tmp_path) -> None:
         run_once(start=partial(shop.send, 6), services=services)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("yuan", "reason"), [(0, "ZeroDivisionError"), (50, "not enough money"), ("x", "yuan")]
 )

@@ -162,7 +162,7 @@ STUCK = {
 }
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("body", "changes", "place", "cause", "hint"), STUCK.values(), ids=STUCK)
 def test_a_stuck_workflow_is_reported(deploy, body, changes, place: str, cause: str, hint: str) -> None:
     with pytest.raises(AssertionError, match=r"^After this deploy, a workflow would get stuck") as error:

@@ -123,6 +123,7 @@ def assumes_so_plainly(run: SyncRun) -> str:
     return "charged"
 
 
+@pytest.mark.sampled(cases=1)
 @both(assumes_a_failure_did_nothing, assumes_so_plainly)
 @pytest.mark.parametrize(
     ("has_effect", "fault"), [(True, "the response is lost"), (False, "it fails before it has any effect")]
@@ -143,6 +144,7 @@ def test_a_step_may_have_more_attempts_than_the_test_allows_failures() -> None:
     everywhere(Workflows("shop").workflow(pays), fresh=effects.clear, check=is_settled)
 
 
+@pytest.mark.slow
 def test_an_attempt_in_a_thread_can_end_after_later_steps() -> None:
     async def ships(run: Run) -> None:
         await run.step(note, "packed", timeout_s=5)
@@ -207,6 +209,7 @@ def test_wrong_options_are_rejected(options: dict, text: str) -> None:
 # --- suspension and locks -----------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("suspend", [True, False])
 @pytest.mark.parametrize("is_plain", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_suspension_runs_finally_blocks(suspend: bool, is_plain: bool) -> None:

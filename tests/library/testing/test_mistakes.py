@@ -194,6 +194,7 @@ def test_a_saga_that_lacks_a_compensation() -> None:
         testing.everywhere(saga, fresh=new_shop, services=SERVICES, check=check_order)
 
 
+@pytest.mark.slow
 def test_a_saga_may_have_a_check() -> None:
     operations: set[str] = set()
 
@@ -246,6 +247,7 @@ async def waits_for_money(run: Run) -> int:
         return 0
 
 
+@pytest.mark.slow
 def test_events_come_or_do_not() -> None:
     found = []
     for events in ({"paid": 3}, {}):

@@ -101,6 +101,7 @@ def blocking_customer() -> None:
     client.send_message("order-1", "day", PARCEL.day)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("start", [customer, blocking_customer])
 def test_start_sends_a_message_days_later_also_across_crashes(start) -> None:
     assert run_once(order, start=start) == PARCEL
@@ -179,6 +180,7 @@ def test_a_borrowed_loop_leaves_no_hooks_behind() -> None:
     assert sys.get_asyncgen_hooks() == before
 
 
+@pytest.mark.slow
 def test_the_tests_of_the_example(tmp_path, monkeypatch) -> None:
     monkeypatch.syspath_prepend(shutil.copytree(ROOT / "examples/orders", tmp_path / "orders"))
     try:

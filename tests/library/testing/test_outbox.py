@@ -87,6 +87,7 @@ async def deliver(run: Run) -> int:
     return (await run.receive("day", returns=date)).year
 
 
+@pytest.mark.slow
 def test_dates_are_converted_as_in_a_real_worker() -> None:
     everywhere(
         deliver, messages={"day": [date(2030, 1, 2)]}, check=lambda outcome: outcome.result in (None, 2030)
@@ -196,6 +197,7 @@ def test_a_start_that_waits_in_the_outbox_during_a_deploy(database) -> None:
         )
 
 
+@pytest.mark.slow
 def test_mistakes_in_the_test_are_explained(database) -> None:
     numbers = count()
 

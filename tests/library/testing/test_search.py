@@ -28,6 +28,7 @@ def passes(outcome: testing.Outcome) -> None:
     pass
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "throw",
     [lambda: random.random() < 0.1, lambda: random.random() < 0.9, lambda: random.choice([False, True])],

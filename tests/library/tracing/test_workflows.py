@@ -166,6 +166,7 @@ async def test_a_start_through_the_outbox_has_the_trace_of_its_commit(url, produ
     assert are_children(sdk.spans(), request)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("api", [tracing._API, "a module that is not installed"])
 async def test_a_worker_without_an_sdk_passes_it_on(url, participant, monkeypatch, api) -> None:
     monkeypatch.setattr(tracing, "_API", api)

@@ -10,7 +10,7 @@ from tests.library.workflows.world import PATIENCE_S, Process, World, running, v
 from tests.support.coordinator.acks import DEGRADED, MET, UNMET, UNMET_BEFORE_APPLY
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("method", ["start", "run"])
 @pytest.mark.parametrize(("ack", "steps"), [(UNMET, ["a", "b"]), (UNMET_BEFORE_APPLY, [])])
 @virtually

@@ -233,7 +233,7 @@ async def test_a_rollback_before_the_outcome_undoes_a_completed_step(world: Worl
     assert diary.once == ["a", "not a (by hand)"]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("step", ["01/action", "write", "01/compensate", "strike/compensate"])
 @virtually
 async def test_a_step_that_has_succeeded_by_itself_is_not_completed(
@@ -256,6 +256,7 @@ async def test_a_step_that_has_succeeded_by_itself_is_not_completed(
     assert "now a duplicate" in await refusal(world, f"done?step={step}")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("failures", [0, 1])
 @virtually
 async def test_a_request_by_name_is_a_repeat_unless_a_later_step_has_recovered(
@@ -471,6 +472,7 @@ async def test_the_loser_of_an_earlier_race_takes_no_message_of_a_later_step(wor
         assert await flow.result("1") == 7
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("step", "expected"), [("01", "1 not-1 2 1"), ("02", "1 not-1 1 2")])
 @virtually
 async def test_a_lock_is_released_after_the_undo_if_it_is_a_later_step(
@@ -533,6 +535,7 @@ async def test_a_rerun_that_was_accepted_beats_the_end(world: World, diary: Diar
     assert diary.lines == ["a", "not a (a!)", "a"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_step", [True, False])
 @virtually
 async def test_no_child_is_started_during_a_rewind_and_a_later_one_forbids_it(

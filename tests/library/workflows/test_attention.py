@@ -24,6 +24,7 @@ from tests.library.workflows.world import (
 )
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("innocents", [0, 3])
 @virtually
 async def test_a_workflow_that_kills_its_workers_is_set_aside_and_no_other(
@@ -71,6 +72,7 @@ async def test_a_workflow_that_only_waits_survives_any_number_of_crashes(world: 
     assert await outcome(world, order) == 3
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("cause", ["failing step", "bug"])
 @virtually
 async def test_attention_ends_when_corrected_code_goes_on(world: World, diary: Diary, cause: str) -> None:
@@ -89,6 +91,7 @@ async def test_attention_ends_when_corrected_code_goes_on(world: World, diary: D
     assert await world.attention("1") == ""
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("failures", "needs_attention"), [(5, False), (6, True)])
 @virtually
 async def test_a_retry_by_an_operator_skips_the_backoff(
@@ -104,6 +107,7 @@ async def test_a_retry_by_an_operator_skips_the_backoff(
         assert await asyncio.wait_for(order.run("1"), 2) == "done"
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_retry_that_fails_does_not_hide_the_workflow(world: World, diary: Diary) -> None:
     diary.errors["a"] = [OSError("down")] * 100
@@ -147,6 +151,7 @@ async def test_a_replay_that_waits_for_its_function_needs_attention_meanwhile(wo
         assert await world.attention("1") == ""
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("queues", [1, 2])
 @virtually
 async def test_parents_that_hold_all_slots_of_their_children_need_attention(
@@ -212,6 +217,7 @@ async def test_a_retried_rollback_waits_for_its_slot(world: World, diary: Diary)
     assert [await world.status(gid) for gid in "ab"] == ["failed", "succeed"]
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_retry_frees_a_rollback_whose_parent_holds_the_slot(world: World, diary: Diary) -> None:
     def walks(is_broken: bool):
@@ -258,6 +264,7 @@ async def test_a_retry_frees_a_rollback_whose_parent_holds_the_slot(world: World
 async def nothing() -> None: ...
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("action", ["retry", "roll_back"])
 @virtually
 async def test_a_stalled_replay_needs_attention_again_after_an_operators_action(world: World, action) -> None:

@@ -92,6 +92,7 @@ def test_steps_that_wait_for_other_workflows_in_a_way_of_their_own(url: str) -> 
         assert [each.result(timeout=60) for each in results] == [2 * number for number in range(40)]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", ["step", "function"])
 def test_who_waits_for_another_workflow_ends_with_its_own(url: str, kind: str) -> None:
     flows = SyncWorkflows(f"v {kind}", url)
@@ -419,7 +420,7 @@ def test_a_cancel_waits_for_a_step_in_a_thread_and_compensates_its_result(
     assert diary.lines == ["seat", "not seat (seat!)"]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", ["step", "helper", "function", "branch"])
 def test_a_cancel_rolls_a_child_back_first(url: str, kind: str) -> None:
     flows, diary, waits = SyncWorkflows(f"y {kind}", url), Diary(), threading.Event()

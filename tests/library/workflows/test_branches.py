@@ -47,6 +47,7 @@ async def test_concurrent_steps_are_known_by_their_branch(world: World, diary: D
     assert len(diary.lines) <= 6  # two steps may be in flight
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("error", [ZeroDivisionError("a bug"), Refused("no")])
 @virtually
 async def test_why_a_branch_has_ended_is_not_lost_among_those_that_end_with_it(
@@ -228,6 +229,7 @@ def contract(diary: Diary, how: str):
     return blocking if how == "blocking" else order
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("how", ["break", "return", "raise", "blocking"])
 @with_a_fault_anywhere
 async def test_the_loser_of_a_race_executes_no_further_step(world: World, diary: Diary, how: str) -> None:

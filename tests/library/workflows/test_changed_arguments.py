@@ -111,6 +111,7 @@ def paying(diary: Diary, make_arguments):
     return order
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "make", [lambda euros: [euros], lambda euros: [Payment(euros)], lambda day: [date.fromordinal(day)]]
 )
@@ -318,6 +319,7 @@ async def test_an_undo_halts_if_an_earlier_attempt_had_other_data(world: World, 
     assert diary.lines == []
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("ending", ["goes on", "is cancelled"])
 @virtually
 async def test_an_operator_can_accept_a_difference(world: World, diary: Diary, ending: str) -> None:

@@ -194,6 +194,7 @@ async def test_no_except_clause_catches_nondeterminism(world: World, diary: Diar
     assert not diary.lines
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("combinator", ["run.gather", "as_finished", "asyncio.gather", "TaskGroup"])
 @virtually
 async def test_all_branches_resume_once_a_bug_in_one_is_fixed(

@@ -275,6 +275,7 @@ async def test_an_attempt_that_changes_and_fails_has_no_outcome(world, error) ->
     assert world.steps("1") == []
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("value", [object(), "x" * 400_001], ids=["no JSON", "too large"])
 @virtually
 async def test_an_undo_is_not_called_without_a_result_that_was_lost(world, diary, value) -> None:

@@ -196,6 +196,7 @@ async def listen(run: Run) -> None:
     await run.event("never")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
     [

@@ -262,6 +262,7 @@ async def test_a_workflow_that_was_only_started_outlives_a_cancel(world: World, 
         assert await audit.run("audit") == "audited"
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("children", ["ab", "aa"])
 @virtually
 async def test_tasks_that_await_children_keep_the_results_of_their_steps(

@@ -238,6 +238,7 @@ async def test_closing_ends_the_calls_but_not_the_workflows(world: World, after_
 # --- children of another service ----------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("in_step", [True, False])
 @virtually
 async def test_a_rollback_reaches_a_child_of_another_service(

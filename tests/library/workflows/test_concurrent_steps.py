@@ -66,7 +66,7 @@ def fetching(combine, order, make=VALUES["string"], got=None):
     return archive
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("combine", [in_tasks, in_branches, in_a_loop, as_second_steps])
 @pytest.mark.parametrize("make", [VALUES["date"], "https://mirror-{}/".format], ids=["dates", "hosts"])
 @virtually
@@ -76,7 +76,7 @@ async def test_finished_steps_get_their_own_results_in_another_order(world: Worl
     assert await outcome(world, fetching(combine, (2, 0, 1), make)) == [[n, n] for n in range(3)]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("combine", [in_tasks, in_branches])
 @pytest.mark.parametrize(("action", "status"), [("accept?", "succeed"), ("rollback?", "failed")])
 @virtually
@@ -175,7 +175,7 @@ class Bookings:
         return trip
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @seeded
 @virtually
 async def test_an_interrupted_rollback_leaves_nothing(world: World, seed: int) -> None:
@@ -188,7 +188,7 @@ async def test_an_interrupted_rollback_leaves_nothing(world: World, seed: int) -
     assert not bookings.booked
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @seeded
 @virtually
 async def test_results_follow_the_order_of_a_rerun(world: World, seed: int) -> None:
@@ -202,6 +202,7 @@ async def test_results_follow_the_order_of_a_rerun(world: World, seed: int) -> N
     assert bookings.booked == bookings.cancelled == {*SEATS}
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("combine", [in_tasks, in_branches, in_a_loop])
 @virtually
 async def test_an_accept_of_another_difference_swaps_no_results(world, combine):

@@ -77,6 +77,7 @@ async def test_a_large_backlog_is_carried_over(world, count, padding) -> None:
         assert await flow.result("1") == [*range(count)]
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_steady_stream_does_not_hold_it_up(world) -> None:
     """Whenever the worker asks for new entries, there is another message, and a hint to ask again."""

@@ -16,7 +16,7 @@ async def order(run: Run) -> str:
     return "done"
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("has_owner", [True, False])
 @pytest.mark.parametrize(
     "key", ["service/shop/run/1", "g/1/state", "g/1/request", "g/1/journal/00000000"], ids=lambda key: key

@@ -115,7 +115,7 @@ BODIES = {
 }
 
 
-@pytest.mark.sampled(cases=4)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("name", BODIES)
 @virtually
 async def test_a_refusal_after(name: str) -> None:
@@ -137,6 +137,7 @@ async def test_the_refusal_of_a_participant_also_speaks_for_earlier_attempts() -
         assert await may_be_committed(flow) is False
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("crashes", [False, True])
 @pytest.mark.parametrize(("waits_in", "expected"), [("step", True), ("sleep", False)])
 @virtually
@@ -159,6 +160,7 @@ async def test_a_cancel_during(waits_in: str, expected: bool, crashes: bool) -> 
         assert await may_be_committed(flow) is expected
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("crashes", [False, True])
 @virtually
 async def test_a_start_after_the_cancel_is_not_in_the_journal_but_counts(crashes: bool) -> None:
@@ -239,7 +241,7 @@ STARTS = {
 }
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("name", STARTS)
 @pytest.mark.parametrize("event", ["begun", "begun is stored", "request or child", "start"])
 @virtually
@@ -312,6 +314,7 @@ async def test_the_cancel_of_a_client_gets_the_id_of_its_start(is_bound: bool) -
         assert await world.status("p") == "failed"
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("sleep_s", [0, 60], ids=["in memory", "suspended"])
 @virtually
 async def test_a_warning_reaches_the_caller_once_through_any_parents(world: World, sleep_s: int) -> None:

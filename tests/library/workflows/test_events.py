@@ -124,6 +124,7 @@ async def test_an_event_reaches_a_wait_that_follows_a_timeout(world: World, diar
     assert await outcome(world, order) == "remind!"
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(("sent_after_s", "result"), [(3, "accepted"), (7, "expired")])
 @pytest.mark.parametrize("is_blocking", [False, True])
 @virtually

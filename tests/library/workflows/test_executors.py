@@ -81,6 +81,7 @@ async def rolls_back(flow, bank: Bank) -> None:
         await flow.result("1")
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize(
     ("step", "result"),
     [("in_a_thread", 7), ("in_a_pool", 7), ("in_tasks", None), ("and_then_waits", None), ("twice", None)],

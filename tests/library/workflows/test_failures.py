@@ -57,6 +57,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("arguments", [["shop.py"], ["-m", "shop"], ["-c", "import shop; shop.main()"]])
 def test_a_class_is_the_same_in_a_script_and_in_its_module(tmp_path: Path, arguments: list[str]) -> None:
     (tmp_path / "shop.py").write_text(SCRIPT)

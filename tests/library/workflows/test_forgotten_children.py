@@ -79,6 +79,7 @@ async def test_a_child_is_kept_for_the_rollback_of_its_parent(world: World, diar
     assert await world.status("h") is None
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("how", "is_kept"), [("waits", False), ("waits, continues", False), ("gives up, continues", True)]
 )
@@ -91,6 +92,7 @@ async def test_only_a_child_without_an_outcome_is_kept(world: World, diary: Diar
         assert await world.status("h") == ("succeed" if is_kept else None)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("how", ["gives up", "starts"])
 @virtually
 async def test_a_forgotten_workflow_may_stand(world: World, diary: Diary, monkeypatch, how: str) -> None:

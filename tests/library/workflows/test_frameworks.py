@@ -45,6 +45,7 @@ def application_name() -> str:
     return flask.current_app.name
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_opened_at_startup", [False, True])
 def test_a_workflow_has_the_application_of_its_view_and_nothing_of_a_request(
     url: str, is_opened_at_startup: bool
@@ -112,6 +113,7 @@ def test_a_branch_that_blocks_on_a_future_loses_against_a_timer(url: str) -> Non
         assert order.submit("blocked").result(timeout=60) == 1
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("max_age_s", "is_broken", "is_kept"), [(None, 0, 1), (None, 1, 0), (0, 0, 0)])
 def test_a_step_keeps_a_connection_of_django_only_if_a_request_would(
     tmp_path: Path, monkeypatch, max_age_s: int | None, is_broken: bool, is_kept: bool

@@ -76,6 +76,7 @@ def test_a_cached_description_equals_a_new_one(monkeypatch, seed):
         assert (cached.fingerprint, cached.parts.hidden) == (new.fingerprint, new.parts.hidden)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("kind", [Line, Plain])
 @virtually
 async def test_an_unchanged_argument_is_recorded_and_described_once(world, monkeypatch, kind):
@@ -146,6 +147,7 @@ async def with_tasks(run, functions):
     return await asyncio.gather(*(function(run) for function in functions))
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("fan_out", [with_gather, with_tasks])
 @virtually
 async def test_many_branches_take_turns_and_keep_their_ids(world, monkeypatch, fan_out):

@@ -53,7 +53,7 @@ def expire(run: SyncRun) -> None:
     raise Refused("expired")
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("deadline", [lambda run: run.sleep(LIMIT_S), expire], ids=["returns", "raises"])
 @pytest.mark.parametrize("shape", ["plain", "progress", "gather", "gather without a wait"])
 @virtually

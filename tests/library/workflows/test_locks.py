@@ -48,7 +48,7 @@ def tickets(world) -> list[str]:
     return [key for key in world.cluster.disk.items if key.startswith(workflows.LOCKS)]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("meanwhile", ["nothing", "suspension", "restart", "reload"])
 @virtually
 async def test_keys_are_granted_together_in_the_order_of_arrival(world, diary, meanwhile) -> None:
@@ -289,6 +289,7 @@ async def try_lock(run: Run, how: str, *keys: str) -> bool:
     return False
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("how", ["race", "timeout"])
 @virtually
 async def test_a_request_that_was_given_up_is_withdrawn(world, diary, how: str) -> None:
@@ -306,7 +307,7 @@ async def test_a_request_that_was_given_up_is_withdrawn(world, diary, how: str) 
     assert diary.lines == ["first", "third"]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("how", ["race", "timeout"])
 @pytest.mark.parametrize("again", ["xy", "y"])
 @virtually

@@ -57,7 +57,7 @@ async def resend_approval(world: World) -> None:
     await resend(world, "message", name="approval", data="null", message_id="m")
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @with_barriers
 @pytest.mark.parametrize("added", ["step", "barrier"])
 @virtually
@@ -83,6 +83,7 @@ async def test_a_deploy_repeats_no_charge_and_an_operator_finishes_the_order(
     assert shop.ledger == ["reserve", "charge", "fraud"]
 
 
+@pytest.mark.sampled(cases=1)
 @with_barriers
 @virtually
 async def test_a_workflow_that_is_started_again_follows_its_steps(world: World, shop: Shop) -> None:
@@ -105,6 +106,7 @@ async def test_a_workflow_that_is_started_again_after_a_deploy_is_held(world: Wo
     assert shop.ledger == ["reserve", "charge"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("clock_ahead_s", [0, 600])
 @pytest.mark.usefixtures("early_suspension")
 @virtually
@@ -130,7 +132,7 @@ async def test_a_late_cancel_refunds_no_shipped_order_unless_that_is_accepted(wo
     assert shop.ledger == ["charge", "ship", "undo charge"]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("then", ["return", "continue", "other data", "step"])
 @virtually
 async def test_another_path_is_held_and_can_be_left_again(world: World, shop: Shop, then: str) -> None:
@@ -213,6 +215,7 @@ async def test_a_new_message_is_not_taken_for_a_lost_one(world: World, shop: Sho
     assert shop.ledger == ["first", "lost", "new"]
 
 
+@pytest.mark.sampled(cases=1)
 @with_barriers
 @virtually
 async def test_the_steps_of_a_later_generation_count_as_lost(world: World, shop: Shop) -> None:
@@ -302,6 +305,7 @@ async def test_a_handler_that_drops_the_list_refuses_no_step(world: World, shop:
     assert shop.ledger == ["charge", "ship"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("action", "ledger"),
     [("rollback?", ["reserve", "undo reserve"]), ("stop?", ["reserve"]), ("send?message=end", ["reserve"])],

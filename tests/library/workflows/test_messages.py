@@ -124,6 +124,7 @@ async def test_the_loser_of_a_race_takes_no_later_message(world: World, diary: D
     assert await with_messages(world, order, (9, "item", "a")) == [1, "a"]
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("iterations", range(4))
 @virtually
 async def test_a_wait_that_is_cancelled_as_its_message_comes_loses_none(

@@ -125,6 +125,7 @@ async def test_an_outage_takes_no_workflow_from_a_living_worker(
     assert sorted(diary.lines) == ["1", "2"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("restarts", [False, True])
 @virtually
 async def test_a_workflow_continues_from_a_backup_while_its_worker_lives(

@@ -178,7 +178,7 @@ def changed_at_the_end_of_a_branch(diary: Diary, is_new, join: str, change: str,
     return order
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("join", JOINS)
 @pytest.mark.parametrize("change", ["added", "removed"])
 @pytest.mark.parametrize("first", [never, patched])
@@ -191,6 +191,7 @@ async def test_a_patch_at_the_end_of_a_branch(world: World, diary: Diary, join, 
     assert diary.lines == (["a", "check a"] if answer == (change == "added") else ["a"])
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("join", ["gather", "tasks"])
 @pytest.mark.parametrize("change", ["added", "removed"])
 @with_a_fault_anywhere
@@ -338,7 +339,7 @@ WAYS_TO_AWAIT = {
 }
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("way", WAYS_TO_AWAIT)
 @pytest.mark.parametrize(("first", "answers"), [(never, [False, True]), (patched, [True, True])])
 @virtually

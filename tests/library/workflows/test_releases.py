@@ -75,6 +75,7 @@ async def fetch_both(run: Run) -> None:
     await run.event("go")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_killed", [True, False])
 @virtually
 async def test_a_journal_waits_for_a_worker_that_reads_its_format(world, monkeypatch, is_killed) -> None:
@@ -154,6 +155,7 @@ async def pair(run: Run) -> tuple:
     return 1, 2
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("has_older_worker", [False, True])
 @virtually
 async def test_a_childs_result_has_its_shape_only_if_all_workers_read_it(world, has_older_worker) -> None:

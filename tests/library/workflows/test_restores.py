@@ -38,6 +38,7 @@ async def test_a_participant_announces_its_barrier(tmp_path) -> None:
         await client.close()
 
 
+@pytest.mark.sampled(cases=1)
 @with_barriers
 @virtually
 async def test_a_workflow_whose_steps_stand_goes_on_and_repeats_nothing(world: World, shop: Shop) -> None:
@@ -61,6 +62,7 @@ async def test_a_shipped_order_is_not_refunded_and_can_get_its_message_again(wor
     assert shop.ledger == ["charge", "ship"]
 
 
+@pytest.mark.sampled(cases=1)
 @with_barriers
 @virtually
 async def test_a_refunded_order_is_not_shipped_or_refunded_again(world: World, shop: Shop) -> None:
@@ -132,6 +134,7 @@ async def test_a_rollback_may_be_allowed_in_advance(world: World, shop: Shop) ->
     assert await world.status("1") == "failed"
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_released", [False, True])
 @virtually
 async def test_the_check_waits_for_its_database(world: World, shop: Shop, is_released: bool) -> None:

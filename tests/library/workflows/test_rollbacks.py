@@ -128,6 +128,7 @@ async def test_what_a_compensation_returns_need_not_be_json(world: World, diary:
     assert diary.lines == ["a", "not a"]
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_workflow_that_is_rolled_back_runs_no_step_after_its_sleep(
     world: World, diary: Diary

@@ -99,6 +99,7 @@ async def durations_s(work, callers: int, times: int, pause_s: float) -> list[fl
     return found
 
 
+@pytest.mark.sampled(cases=5)
 @each_sender
 @pytest.mark.parametrize("round_s", [0.016, FAR_S, 0.3])
 @virtually
@@ -118,7 +119,7 @@ async def test_that_also_holds_after_the_leader_has_moved_away(sender) -> None:
     assert max(await durations_s(write, 8, 4, 0.08)) / 0.08 < 1.3
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @each_sender
 @pytest.mark.parametrize(("round_s", "work_s"), [(NEAR_S, 0.0015), (FAR_S, 0.0015), (NEAR_S, 0.006)])
 @virtually
@@ -176,6 +177,7 @@ async def run_workflow(coordinator, flow, gid: str) -> None:
     await flow.run(gid)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("transact", "rounds"), [(run_saga, 2), (run_tcc, 3), (run_workflow, 5)])
 @virtually
 async def test_sixteen_transactions_take_no_more_rounds_than_one(transact, rounds: int) -> None:

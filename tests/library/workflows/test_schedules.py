@@ -29,7 +29,7 @@ async def begin(world: World, *, has_journal: bool) -> str:
     return gid
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("gets_early_message", [False, True])
 @pytest.mark.parametrize("has_journal", [True, False])
 @virtually

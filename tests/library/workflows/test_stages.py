@@ -44,7 +44,7 @@ async def test_failures_a_retry_and_a_takeover_are_no_change(world: World, diary
         await act(world, f"{action}if_stage={seen['stage']}")
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("action", ACTIONS)
 @pytest.mark.parametrize("failures", [2, 8])
 @virtually

@@ -300,6 +300,7 @@ async def test_the_compensation_waits_for_the_cleanup_of_an_attempt(world: World
     assert diary.lines == ["late", "not late (None)"]
 
 
+@pytest.mark.sampled(cases=3)
 @pytest.mark.parametrize("cancel_s", [0.5, 0.99, 1, 1.01, 1.2])
 @virtually
 async def test_a_cancel_around_a_timeout(world: World, diary: Diary, cancel_s: float) -> None:
@@ -353,6 +354,7 @@ async def test_a_worker_that_regains_a_workflow_still_waits_for_its_overdue_atte
     assert diary.lines == ["late", "not late (None)"]
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_child_that_takes_too_long_is_rolled_back_with_its_parent(world: World, diary: Diary) -> None:
     def start():
@@ -395,6 +397,7 @@ async def in_tasks(run: Run, *functions) -> None:
     await asyncio.gather(*(function(run) for function in functions))
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("concurrently", [in_branches, in_a_race, in_a_task_group, in_tasks])
 @with_a_fault_anywhere
 async def test_a_failure_in_one_branch_rolls_back_all(world: World, diary: Diary, concurrently) -> None:

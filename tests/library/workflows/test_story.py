@@ -291,6 +291,7 @@ async def test_credentials_are_masked(world: World) -> None:
     )
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("options", [({"hide_values": True}, {}), ({}, {"hide_values": True})])
 @virtually
 async def test_no_route_shows_hidden_values(world: World, options) -> None:

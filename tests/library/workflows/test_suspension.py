@@ -57,6 +57,7 @@ WAITS = {
 }
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("kind", WAITS)
 @virtually
@@ -126,6 +127,7 @@ async def test_a_cancel_wakes_it_and_rolls_it_back(world, diary) -> None:
     assert diary.lines == ["a", "not a (a!)"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("is_step", [True, False])
 @virtually
@@ -372,7 +374,7 @@ async def with_asyncio_sleep(run: Run, seconds: float) -> None:
 FOREIGN = [with_wait_for, with_timeout, with_anyio, with_a_task, with_a_detached_task, in_a_branch]
 
 
-@pytest.mark.sampled(cases=4)
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("wait", [*FOREIGN, with_asyncio_sleep])
 @pytest.mark.parametrize("is_long", [False, True])
 @virtually

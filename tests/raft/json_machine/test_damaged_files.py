@@ -56,7 +56,7 @@ def test_lost_failures_are_taken_from_the_image_or_fail_the_start(tmp_path: Path
         files.read_vote(vote.outcomes.through(4))
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @DAMAGES
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_lost_image_is_named_and_can_be_put_back(tmp_path: Path, size: int, damage) -> None:

@@ -54,6 +54,7 @@ async def compared(cluster: Jobs) -> None:
     await until(lambda: all(map(has_all, cluster.nodes.values())), "digests are exchanged")
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("canary", [1, 2], ids=["leader", "follower"])
 def test_a_canary_is_overruled_and_keeps_its_state_aside(tmp_path: Path, canary: int, caplog) -> None:
     async def scenario(cluster: Jobs) -> None:
@@ -120,6 +121,7 @@ async def test_without_a_majority_for_an_outcome_callers_wait(cluster: Jobs) -> 
     assert await rebuilt(cluster, 1) == ["fire"]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("upgraded", [(3,), (2, 3)])
 def test_members_with_equal_states_keep_serving(tmp_path: Path, upgraded: tuple) -> None:
     async def scenario(cluster: Jobs) -> None:
@@ -136,6 +138,7 @@ def test_members_with_equal_states_keep_serving(tmp_path: Path, upgraded: tuple)
     cluster.run(scenario)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("has_votes", [True, False], ids=["", "incomplete votes"])
 def test_a_replay_keeps_a_command_that_is_newer_than_its_proposer(tmp_path: Path, has_votes: bool) -> None:
     async def scenario(cluster: VirtualJobs) -> None:
@@ -165,6 +168,7 @@ async def test_a_refusal_stays_one_when_all_replay_it_with_a_newer_program(clust
     assert [await cluster.read(i) for i in (1, 2, 3)] == [[]] * 3
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_rollback_that_cannot_replay_a_command_does_not_serve(tmp_path: Path, size: int) -> None:
     async def scenario(cluster: VirtualJobs) -> None:
@@ -258,6 +262,7 @@ async def test_a_minority_that_keeps_its_state_stops_no_reads_of_the_others(clus
     assert await cluster.read(1) == ["mow"]
 
 
+@pytest.mark.slow
 def test_a_constant_in_the_state_is_no_mismatch_after_a_restart(tmp_path: Path) -> None:
     roles = ["reader"]
 

@@ -47,6 +47,7 @@ def test_the_digest_is_the_released_one(name: str) -> None:
     assert JsonMachine(apply, STATES[name]()).digest()[:16] == RELEASED[name]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "state",
     [
@@ -82,7 +83,7 @@ def score(games: dict, command: list) -> list:
     return list(games[game])
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("game", ["initial", "made by apply"])
 @pytest.mark.parametrize("other_games", [0, 5000])
 def test_a_lookup_does_not_change_the_state(tmp_path: Path, game: str, other_games: int) -> None:

@@ -32,6 +32,7 @@ async def refuse(cluster: VirtualJobs, node_id: int, job: object) -> None:
         await cluster.nodes[node_id].propose([job], timeout_s=30)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(("size", "running"), [(1, 1), (3, 2), (3, 3)])
 def test_the_first_commands_of_a_new_cluster_are_rolled_back(tmp_path: Path, size: int, running: int) -> None:
     async def scenario() -> None:

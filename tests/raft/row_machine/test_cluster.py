@@ -29,6 +29,7 @@ async def read_log(cluster, node_id):
     ]
 
 
+@pytest.mark.sampled(cases=1)
 @BOTH
 def test_a_reader_learns_which_commands_were_refused(tmp_path, make):
     async def scenario(cluster):
@@ -39,6 +40,7 @@ def test_a_reader_learns_which_commands_were_refused(tmp_path, make):
     cluster_of(tmp_path, make).run(scenario)
 
 
+@pytest.mark.sampled(cases=1)
 @BOTH
 def test_old_outcomes_are_right_or_raise(tmp_path, make, monkeypatch):
     monkeypatch.setattr(outcomes, "LISTED_FAILURES_MAX", 8)
@@ -61,6 +63,7 @@ def test_old_outcomes_are_right_or_raise(tmp_path, make, monkeypatch):
     cluster_of(tmp_path, make).run(scenario)
 
 
+@pytest.mark.sampled(cases=1)
 @BOTH
 def test_a_reader_at_a_canary_never_hears_of_a_success_that_is_not_decided(tmp_path, make):
     async def scenario(cluster):
@@ -123,6 +126,7 @@ def test_commands_wait_for_a_flush_only_when_the_disk_is_behind(tmp_path, monkey
     cluster_of(tmp_path, raft.RowMachine).run(scenario)
 
 
+@pytest.mark.slow
 def test_a_member_with_a_full_disk_stops_and_the_others_go_on(tmp_path):
     async def scenario(cluster):
         cluster.machines[3]._replica.database.query("PRAGMA max_page_count = 15")

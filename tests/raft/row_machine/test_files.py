@@ -37,6 +37,7 @@ def transfers(rng, accounts, number=20):
     return [["move", rng.randrange(accounts), rng.randrange(accounts), 40] for _ in range(number)]
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_a_power_cut_loses_nothing_that_was_flushed(tmp_path, monkeypatch, seed):
     """Of the WAL's sectors that were written since it was last synced, any may be lost."""
@@ -214,6 +215,7 @@ def test_neither_kind_of_machine_starts_on_the_state_of_the_other(tmp_path):
         copy_state(small, rows)
 
 
+@pytest.mark.slow
 def test_the_oldest_refusals_are_forgotten_and_then_unknown(tmp_path, monkeypatch):
     monkeypatch.setattr(refusals, "RANGES_MAX", 2)
     machine = opened(tmp_path)

@@ -51,6 +51,7 @@ class FaultyShelves(FaultyCluster, Shelves):
     pass
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("directions", [(OUT,), (IN,), (OUT, IN)], ids=["mute", "deaf", "cut off"])
 async def test_a_leader_that_is_cut_off_costs_one_term(
     tmp_path: Path, directions: tuple[Direction, ...]
@@ -113,6 +114,7 @@ async def test_callers_behind_a_cut_are_told_the_truth(tmp_path: Path) -> None:
         assert cluster.faults[follower].fault_stats.delayed > 0
 
 
+@pytest.mark.slow
 async def test_a_snapshot_arrives_through_a_link_that_is_slow_and_loses(tmp_path: Path) -> None:
     async with FaultyShelves(tmp_path, snapshot_retry_s=0.01) as cluster:
         await cluster.add(50)

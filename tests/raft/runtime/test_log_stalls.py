@@ -224,6 +224,7 @@ async def test_a_follower_whose_disk_hangs_neither_blocks_writes_nor_campaigns(t
         await cluster.applied_everywhere()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_after_the_limit_the_node_ends_without_waiting_for_the_disk(
     tmp_path: Path, role: str, unread_errors: list[object]

@@ -60,7 +60,7 @@ def random_appends(dice):
         index += len(entries)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("seed", range(5))
 async def test_both_paths_leave_the_same_files(worker, tmp_path, seed):
     dice, native_writes = Random(seed), 0

@@ -41,6 +41,7 @@ pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 # The ordinary course --------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("memory", [True, False], ids=["memory", "grpc"])
 async def test_every_node_takes_proposals_and_reads(tmp_path: Path, memory: bool) -> None:
     async with Cluster(tmp_path, memory=memory) as cluster:

@@ -118,6 +118,7 @@ async def held_for_the_third(cluster: Cluster, hour_s: float) -> list[asyncio.Fu
     return results
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("memory", [True, False], ids=["memory", "grpc"])
 async def test_commands_of_three_nodes_share_one_write(tmp_path: Path, hour_s: float, memory: bool) -> None:
     async with Cluster(tmp_path, memory=memory, election_timeout_ticks=250) as cluster:

@@ -100,6 +100,7 @@ def test_an_entry_is_judged_by_the_same_rule(requirement: AckRequirement, view: 
         assert verdict.is_possible
 
 
+@pytest.mark.slow
 @given(requirements(), views(), st.data())
 def test_more_acknowledgements_never_lower_the_index(
     requirement: AckRequirement, view: AckView, data: st.DataObject

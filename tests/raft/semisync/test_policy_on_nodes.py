@@ -184,6 +184,7 @@ async def test_degrading_is_committed_once_and_reported_in_every_answer(cluster:
     assert leader.ack_stats.state_changes_total == 3 and leader.ack_stats.no_times == 1
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("on_timeout", OnTimeout)
 @pytest.mark.parametrize("wait_point", WaitPoint)
 async def test_without_a_majority_nothing_is_acknowledged_and_nothing_degrades(

@@ -65,6 +65,7 @@ def test_a_healthy_cluster_sends_no_probes():
     assert not any(isinstance(message, LinkProbe) for message in sites.heard)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("other", [(2, 3), (3, 2)])
 def test_the_leader_stays_if_nobody_would_do_better(other):
     sites = Sites(1, 1, 0)
@@ -87,6 +88,7 @@ def test_the_successor_with_the_highest_priority_is_chosen():
     assert Sites(3, 0, 2, 1, 0).wait(MOVES, (1, 5)) == (3, 2)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("priority", [0, 1])
 def test_a_preferred_voter_leads_again_only_after_the_heal(priority):
     sites = Sites(2, priority, 0)

@@ -756,7 +756,7 @@ def test_a_new_leader_does_not_take_unknown_for_unmet() -> None:
     assert cluster[2].tracker.counts.degrades == degrades
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("on_timeout", OnTimeout)
 @pytest.mark.parametrize("hold_ticks", [2, 12])
 def test_a_write_is_hidden_for_its_whole_timeout_at_any_moment_of_a_recovery(on_timeout, hold_ticks) -> None:

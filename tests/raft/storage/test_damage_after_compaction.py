@@ -194,7 +194,7 @@ def test_any_files_lost(history, at):
             assert isinstance(found, LogStore) and image(found) == history.images[at]
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("at", [8, 11, 13, 16, 20])
 def test_old_files_that_come_back_are_removed(history, at):
     """Old files may return in any combination."""

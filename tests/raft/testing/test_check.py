@@ -300,7 +300,7 @@ class StopsAtCommands(ledger.Ledger):
         return super().apply(commands, last)
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("machine", "name"),
     [

@@ -32,7 +32,7 @@ def test_a_healthy_quorum_serves(kind: str, seed: int) -> None:
     assert 1 <= result.counts[f"permanent_{kind}"] <= 2
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("voters", [1, 2, 3, 4, 5])
 def test_never_more_than_a_minority_stays_broken(voters: int) -> None:
     for seed in range(30):
@@ -98,6 +98,7 @@ def test_a_slow_member_gets_time_as_long_as_it_advances() -> None:
     assert (result.violation, result.detail) == ("", "")
 
 
+@pytest.mark.slow
 def test_a_joining_voter_that_catches_up_counts_as_progress() -> None:
     """The change that added the voter could not commit without it."""
     simulation = Simulation(1, steps=600, profile=profile_of(1, voters=2))

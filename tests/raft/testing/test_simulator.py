@@ -95,6 +95,7 @@ class _Wrong(Raft):
         raise InvariantViolation("two and two are five")
 
 
+@pytest.mark.slow
 def test_a_cluster_that_does_nothing_fails() -> None:
     profile = replace(Simulation(1).profile, voters=3)
     result = Simulation(1, steps=200, bug=PlantedBug("deaf", _Deaf), profile=profile).run()

@@ -206,6 +206,7 @@ async def test_the_stream_of_a_removed_member_ends_with_a_status_that_says_so(
         assert code is grpc.StatusCode.ABORTED and text == "this member was removed from the cluster"
 
 
+@pytest.mark.sampled(cases=5)
 @pytest.mark.parametrize("path", [STREAM_PATH, PIPE_PATH])
 @pytest.mark.parametrize("turns", range(6))
 async def test_a_member_that_is_removed_while_it_is_greeted_is_told(

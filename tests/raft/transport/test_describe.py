@@ -72,6 +72,7 @@ def test_the_largest_description_fits_its_limit() -> None:
     assert len(data) <= DESCRIPTION_BYTES_MAX and describe.decode_describe_reply(data) == largest
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_garbage_is_refused_or_read(data: bytes) -> None:
     for decode in (describe.decode_describe_reply, describe.decode_describe_request):

@@ -31,6 +31,7 @@ Ends = tuple[End, End]
 # A pipe that ends well ----------------------------------------------------------------------------
 
 
+@pytest.mark.sampled(cases=2)
 async def test_frames_arrive_in_order_both_ways(ends: Ends) -> None:
     a, b = ends
     there = [bytes([i % 256]) * (i + 1) for i in range(300)]
@@ -102,7 +103,7 @@ async def test_pipes_one_after_the_other(ends: Ends) -> None:
 # The other end ends first -------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 async def test_a_sending_end_receives_the_last_frames_of_one_that_returned(ends: Ends) -> None:
     a, b = ends
 

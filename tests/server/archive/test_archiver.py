@@ -150,6 +150,7 @@ async def test_a_full_disk_loses_nothing(client, directory, monkeypatch, caplog)
     await assert_restores(client, directory, revision)
 
 
+@pytest.mark.slow
 async def test_a_base_is_usable_although_the_log_is_compacted_meanwhile(client, directory, monkeypatch):
     began, may_end, first_index = asyncio.Event(), asyncio.Event(), 0
     chunks, committed = service._chunks, Node.committed
@@ -184,6 +185,7 @@ async def test_a_base_is_usable_although_the_log_is_compacted_meanwhile(client, 
     await assert_restores(client, directory, await writing)
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("pattern", ["*.qbase", "*.qlog"])
 async def test_a_restart_makes_up_for_a_damaged_file(client, directory, pattern):
     async with following(client, directory):
@@ -194,6 +196,7 @@ async def test_a_restart_makes_up_for_a_damaged_file(client, directory, pattern)
     await assert_restores(client, directory)
 
 
+@pytest.mark.slow
 async def test_a_base_is_taken_after_somebody_has_emptied_the_directory(client, directory, monkeypatch):
     async with following(client, directory):
         pass
@@ -225,6 +228,7 @@ async def test_commands_may_take_longer_than_the_timeout_to_arrive(client, direc
         task.cancel()
 
 
+@pytest.mark.slow
 async def test_new_bases_are_taken_and_old_files_deleted(client, directory):
     async with following(client, directory, base_interval_s=0.05, retention_s=0.05):
         first = min(directory.glob("*.qlog*")).name.removesuffix(".open")
@@ -232,6 +236,7 @@ async def test_new_bases_are_taken_and_old_files_deleted(client, directory):
     await assert_restores(client, directory)
 
 
+@pytest.mark.slow
 async def test_a_clock_that_jumps_ahead_does_not_end_the_retention(client, directory, monkeypatch):
     monkeypatch.setattr(writer, "SEGMENT_S_MAX", 0.02)
     now_ms = archiver._now_ms

@@ -58,7 +58,7 @@ def save(tmp_path, bucket, capsys):
     return revision_or_error
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("origin", [FIRST, RESTORED], ids=["another machine", "a restore"])
 @pytest.mark.parametrize("is_old", [False, True])
 def test_a_later_archive_in_a_copy_is_the_newest(copy, save, bucket, capsys, origin, is_old):

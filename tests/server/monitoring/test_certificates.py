@@ -137,7 +137,7 @@ def test_what_cannot_be_parsed_is_skipped():
     assert [each.common_name for each in from_pem(broken + pem([SHORT]))] == ["intermediate"]
 
 
-@pytest.mark.sampled(cases=3)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     "options",
     [

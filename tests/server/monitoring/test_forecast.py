@@ -39,6 +39,7 @@ def test_growth_is_announced(used, days):
     assert days_left(used, 5)[-1] == pytest.approx(days, rel=0.05)
 
 
+@pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize(
     "used",
     [

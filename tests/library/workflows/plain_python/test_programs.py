@@ -44,7 +44,7 @@ async def test_a_workflow_ends_as_plain_python_does(world: World, program, way: 
     assert (await as_a_workflow(world, program, way), EFFECTS) == expected
 
 
-@pytest.mark.sampled(cases=2)
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("program", HALTS, ids=lambda program: program.__name__)
 @virtually
 async def test_or_else_it_halts_in_its_first_run(world: World, program) -> None:

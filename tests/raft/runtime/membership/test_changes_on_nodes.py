@@ -73,6 +73,7 @@ async def test_a_promoted_learner_is_a_voter_after_a_restart(cluster: GrowingClu
     assert not leader.members[4].is_learner
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("second", [4, 5])
 async def test_concurrent_additions_need_different_urls(cluster: GrowingCluster, second: int) -> None:
     leader = cluster.nodes[await cluster.leader()]

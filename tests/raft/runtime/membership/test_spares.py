@@ -118,6 +118,7 @@ def test_a_stand_in_gives_the_vote_back(voters, spare, rebooted, meanwhile, labe
     assert fleet.voters() == list(range(len(voters)))
 
 
+@pytest.mark.sampled(cases=14)
 @pytest.mark.parametrize("required", POLICIES[:3])
 @pytest.mark.parametrize("is_evicted", [True, False])
 @pytest.mark.parametrize(

@@ -56,6 +56,7 @@ async def test_a_snapshot_follows_a_failed_checkpoint_without_a_backoff(tmp_path
             await until(lambda: all(each.closed for each in machine.sources), "all are closed")  # noqa: B023
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize(
     ("replay_bytes_max", "fault", "opened"),
     [

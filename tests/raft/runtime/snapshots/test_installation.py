@@ -93,6 +93,7 @@ async def test_submitted_entries_are_applied_before_the_state_is_replaced(
         assert machine.restores
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("step", ["before the switch", "after the switch"])
 async def test_a_crash_around_the_switch_leaves_the_one_state_or_the_other(tmp_path: Path, step: str) -> None:
     """A snapshot replaces two things one after the other, the state and the log (known bug 20)."""

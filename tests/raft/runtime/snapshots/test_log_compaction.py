@@ -177,6 +177,7 @@ async def test_the_log_is_not_cut_behind_a_state_marked_as_lost(tmp_path: Path) 
         await cluster.same_everywhere()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("is_short_of_space", [False, True])
 async def test_the_log_after_a_snapshot_may_grow_by_the_size_of_the_snapshot(
     tmp_path: Path, is_short_of_space: bool

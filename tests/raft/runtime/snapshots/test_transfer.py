@@ -53,6 +53,7 @@ async def test_a_member_that_was_away_for_too_long_comes_back_while_writes_go_on
         await cluster.same_everywhere()
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("share", [0.01, 0.5, 0.99])
 async def test_a_broken_transfer_resumes_where_it_stopped(tmp_path: Path, share: float) -> None:
     async with Shelves(tmp_path) as cluster:
@@ -78,6 +79,7 @@ async def test_a_broken_transfer_resumes_where_it_stopped(tmp_path: Path, share:
         assert len(cluster.machine(leader).sources) == 1, "the same state, not another one"
 
 
+@pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("fault", ["spoils_at", "full_at"])
 async def test_after_a_failed_sink_the_transfer_begins_again(tmp_path: Path, fault: str) -> None:
     async with Shelves(tmp_path) as cluster:
@@ -108,6 +110,7 @@ async def test_a_pipe_that_begins_with_nonsense_is_refused_with_the_reason(
         await cluster.same_everywhere()
 
 
+@pytest.mark.slow
 async def test_a_node_that_stops_in_a_transfer_leaves_nothing_behind(tmp_path: Path) -> None:
     async with Shelves(tmp_path) as cluster:
         assert cluster.network is not None
@@ -284,6 +287,7 @@ class PatientSink(ShelfSink):
         self.is_unwanted.set()
 
 
+@pytest.mark.slow
 async def test_a_stop_does_not_wait_for_the_check_of_a_received_state(tmp_path: Path) -> None:
     """The check may take minutes, and whoever stops a process waits seconds."""
     async with Shelves(tmp_path) as cluster:
