@@ -269,6 +269,7 @@ def _next_workflow_event(situation: Situation, location: Location) -> str:
     match location.waits_for:
         case "operator":
             other = "stop" if why_no_rollback(situation) else "rollback"
+            other = "release" if situation.has_reason(SENT_AGAIN) else other
             return f"waits for `quorumlog tx {command}` or `tx {other}`"
         case "turn":
             return "queued behind the concurrency or rate limit of its function"

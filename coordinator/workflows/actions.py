@@ -127,7 +127,7 @@ class Actions:
         return effects
 
     async def release(self) -> list[str]:
-        """Lift a hold on a workflow that was restored from a backup."""
+        """Lift a hold on a workflow that was restored from a backup, or may repeat a message."""
         return await self._lift_hold(holds.release, "release", "cannot be released")
 
     async def accept(self) -> list[str]:

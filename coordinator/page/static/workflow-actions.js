@@ -59,7 +59,7 @@ export function completeForm(failing) {
 const decision = (name, title, yes, meaning) => () => ({ title, text: [make("p", {}, meaning)], yes, request: () => ({ name }) });
 
 export const acceptForm = decision("accept", "Accept a difference", "Accept", "Read why it has halted, and check that the difference is harmless.");
-export const releaseForm = decision("release", "Release", "Release", "It may have gone on after the backup, so check its outcome in your own data first.");
+export const releaseForm = decision("release", "Release", "Release", "It may repeat or undo earlier work, so check its outcome in your own data first.");
 
 export function rerunForm(story) {
   const steps = story?.steps.filter(({ op }) => op === "action").map(({ id, name, type }) => [id, `${id} ${name || type}`]);

@@ -73,7 +73,8 @@ backup, so first check its outcome in your own data. If an outbox has resent it,
 progress, its steps without a barrier may run twice. A rollback could undo an order that was in fact complete.
 
 The command lifts the hold that currently blocks a workflow. If none blocks it yet, the command permits a
-later rollback. All other workflows are unaffected.
+later rollback. A workflow that halted with "a retry may repeat a message" sends the equal message, if that
+has an id. All other workflows are unaffected.
 
 {_MANY_HELP}
 """

@@ -8,6 +8,7 @@ from itertools import groupby
 import pytest
 
 from quorumlog import (
+    NeedsAttention,
     Response,
     Retry,
     Run,
@@ -18,7 +19,7 @@ from quorumlog import (
     WorkflowClient,
     Workflows,
 )
-from quorumlog.testing import Outcome, across_deploy, everywhere, process
+from quorumlog.testing import Outcome, across_deploy, everywhere, process, run_once
 
 flows, plain_flows = Workflows("shop"), SyncWorkflows("shop")
 effects: list[str] = []
@@ -380,3 +381,18 @@ def test_a_test_finds_a_step_that_sends_a_message_without_an_id(workers) -> None
 
     with pytest.raises(AssertionError, match="a retry may repeat a message"):
         outcomes_of(with_step(have_packed_carelessly), workers=workers)
+
+
+@pytest.mark.parametrize("workers", [[warehouse], []], ids=["received", "never received"])
+def test_a_message_that_gains_an_id_halts_as_in_a_cluster(workers) -> None:
+    ids = [None, "late"]
+
+    async def have_packed() -> None:
+        await client.start("pack", "parcel")
+        gid = "parcel" if workers else "elsewhere"
+        await client.send_message(gid, "label", "Paris", message_id=ids.pop(0))
+        if ids:
+            raise ConnectionError
+
+    with pytest.raises(NeedsAttention, match="a retry may repeat a message"):
+        run_once(with_step(have_packed), workers=workers)

@@ -201,13 +201,14 @@ async def test_a_retry_halts_at_an_equal_message_until_it_has_an_id(
     diary.errors["a"], unsent = [ConnectionError()], {"a": 10, "b": 20, "c": 10}
     async with running(world, collect, service="sink") as sink:
         await sink.start("sink")
-        with pytest.raises(NeedsAttention, match=r"may repeat a message.*tx accept 1.*message_id=.*tx retry"):
+        with pytest.raises(NeedsAttention, match=r"may repeat a message.*tx accept 1.*message_id=.*release"):
             await outcome(world, paying(sink, diary, unsent, where=where))
         assert unsent == {"c": 10}
         async with running(world, paying(sink, diary, unsent, has_ids=True, where=where)):
+            await act(world, "retry?")
             await asyncio.sleep(60)
             assert unsent, "only an operator knows whether the step repeats its messages"
-            await act(world, "retry?")
+            await act(world, "release?")
             assert await ends(world, "1") == ("failed" if where == "undo" else "succeed")
         assert await collected(sink) == [10, 20, 10]
 
@@ -258,7 +259,7 @@ def counting(sink, diary: Diary, ids: list[str | None], *, at_once: bool = False
     ("before", "after", "action", "count"),
     [
         ([None], ["a"], "accept?", 1),
-        ([None], ["a"], "retry?", 2),
+        ([None], ["a"], "release?", 2),
         ([None, None], ["a", "b", "c"], "accept?", 3),
         (["a", None], ["a", "b"], "accept?", 2),
         (["a", None], ["a", None], "accept?", 2),
@@ -279,7 +280,6 @@ async def test_a_retry_halts_at_a_message_that_has_gained_an_id(
     async with running(world, collect, service="sink") as sink:
         await sink.start("sink")
         await run_for(10, world, counting(sink, diary, before, at_once=at_once))
-        await act(world, "retry?")  # before the halt, this says nothing about messages
         deployed = counting(sink, diary, after, at_once=at_once)
         with pytest.raises(NeedsAttention, match="may repeat a message"):
             await outcome(world, deployed)

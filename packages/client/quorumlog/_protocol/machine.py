@@ -464,14 +464,14 @@ def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
     return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
 
 
-def retry(run: Run, name: str = "", *, is_deadlocked: bool = False) -> Decision:
+def retry(run: Run, *, is_deadlocked: bool = False) -> Decision:
     """Let every worker try the workflow again, or have its owner retry failed steps without backoff.
 
     A deadlocked rollback stops waiting for a slot. Cancelling, the usual remedy, cannot help it any more.
     """
     if run.is_aborting and is_deadlocked:
         run = _skip_queue(run)
-    return append_operator_entry(run, Entry("retry", name=name))
+    return append_operator_entry(run, Entry("retry"))
 
 
 def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> Decision:

@@ -213,6 +213,10 @@ class Coordinator:
                 record.messages[message_id] = message
             return is_new
 
+    def has_message(self, gid: str, message_id: str) -> bool:
+        record = self.records.get(gid)
+        return message_id in record.messages if record else (gid, message_id) in self._sent_elsewhere
+
     def send_elsewhere(self, gid: str, message_id: str) -> bool:
         """Accept a message for a workflow that the test does not run, and return whether it is new."""
         is_new = (gid, message_id) not in self._sent_elsewhere

@@ -154,6 +154,10 @@ class Process:
             coordinator.prevent_start(service, request["gid"])
         if "gid" in request and request["gid"] not in coordinator.records and self is self.simulation.outside:
             raise NotFound(f"there is no transaction {request['gid']}")
+        if "earlier_id" in request:
+            has_message = partial(coordinator.has_message, request["gid"])
+            if has_message(request["earlier_id"]) and not has_message(request["message_id"]):
+                return {"is_new": False, "has_earlier_id": True}
         if request.get("gid") not in coordinator.records:  # it may be a workflow that the test does not run
             if route == "message":
                 return {"is_new": coordinator.send_elsewhere(request["gid"], request["message_id"])}

@@ -48,7 +48,7 @@ _ID_REUSED: Final = (
 _SENT_AGAIN: Final = (
     f"{SENT_AGAIN}: step {{id}}, {{step}}, sends `{{name}}` to {{gid}}, and an earlier attempt sent an equal"
     " message without an id. If the step repeats all its messages, `{accept}` drops the repeats. If it goes"
-    " on where it failed, this is a new message: once the step passes `message_id=`, run `{retry}`"
+    " on where it failed, this is a new message: make sure that it has a `message_id=`, and run `{release}`"
 )
 
 
@@ -380,7 +380,7 @@ def _sent_again_error(caller: Attempts, gid: str, name: str) -> Held:
             name=name,
             gid=gid,
             accept=tx_command("accept", sender, options="--reason TEXT"),
-            retry=tx_command("retry", sender),
+            release=tx_command("release", sender, options="--reason TEXT"),
         )
     )
 

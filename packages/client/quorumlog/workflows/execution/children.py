@@ -33,7 +33,7 @@ class Resends(Enum):
     REPEATS = auto()
     """An operator has run `tx accept`, so the message is dropped."""
     NEW = auto()
-    """An operator has run `tx retry`, so the message is sent if it has an id."""
+    """An operator has run `tx release`, so the message is sent if it has an id."""
 
 
 class Parent(Protocol):
@@ -91,7 +91,7 @@ class Children:
                 self._execution.notify_stored(entry.id)
             elif (entry.kind, entry.type) == ("retry", ACCEPT_REPEATS):
                 self._resends = dict.fromkeys(self._requests, Resends.REPEATS)
-            elif (entry.kind, entry.name) == ("retry", NEW_MESSAGES):
+            elif (entry.kind, entry.type) == ("retry", NEW_MESSAGES):
                 self._resends = dict.fromkeys(self._requests, Resends.NEW) | self._resends
             if entry.kind in ("request", "call") and entry.type == "start":
                 self.started.add(entry.name)
