@@ -127,5 +127,5 @@ def test_the_cases_of_a_sampled_test_are_divided_between_ci_and_its_suite():
         return [line for line in lines if "::" in line]
 
     quick, slow = collected("not slow"), collected("slow")
-    assert len(quick) == 15
+    assert len(quick) == 8
     assert sorted(quick + slow) == sorted(collected(""))
