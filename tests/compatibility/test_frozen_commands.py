@@ -22,7 +22,6 @@ def hash_after_log(found: Inspection, store: Store) -> object:
         return asyncio.run(store.hash_all())
 
 
-@pytest.mark.sampled(cases=4)
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_a_replay_of_the_whole_log_gives_the_recorded_state(release: Release, tmp_path: Path) -> None:
     for archive in (DATA / release.version).glob("*.tar.xz"):
