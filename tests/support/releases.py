@@ -54,6 +54,7 @@ RELEASES = (
     Release("0.11.0", "10965def", Formats(log=3, store=5, transactions=8)),
     Release("0.12.0", "918c1daf", Formats(log=3, store=5, transactions=8)),
     Release("0.13.0", "6c5b8dc9", Formats(log=3, store=5, transactions=8)),
+    Release("0.14.0", "b9449740", Formats(log=3, store=5, transactions=8)),
 )
 
 

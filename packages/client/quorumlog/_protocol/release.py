@@ -2,5 +2,5 @@
 
 from typing import Final
 
-RELEASE: Final = 14
+RELEASE: Final = 15
 """The minor version. It equals `raft.release.RELEASE`, which the library cannot import."""
