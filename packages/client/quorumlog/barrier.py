@@ -244,8 +244,8 @@ class Barrier:
             times_digest=parameter(query, redeliveries.TIMES_PARAMETER),
         )
         if op == "confirm" and barrier._digest:
-            # A block that began before the upgrade may rely on a try without a barrier. Its confirm has a
-            # digest like all of our coordinator's, but neither parameter: release 0.13 needs this.
+            # A block that a release up to 0.13.0 has stored may rely on a try without a barrier. Its confirm
+            # has a digest like all of our coordinator's, but neither parameter.
             names = REQUIRE_TRY, redeliveries.NEEDS_TRY_PARAMETER
             barrier._tolerates_missing_try = not any(parameter(query, name) for name in names)
         barrier._can_look_up = parameter(query, redeliveries.CAN_LOOK_UP_PARAMETER) == "1"

@@ -19,7 +19,7 @@ ACTION_DONE: Final = "action_done"
 """The query parameter stating that a step's action is done: it must not run again, and its compensation must
 run, whatever the barrier has recorded of the action."""
 NEEDS_TRY_PARAMETER: Final = "quorumlog_needs_try"
-"""1 in a confirm, unless its block began at a member of an earlier release: release 0.13 needs this."""
+"""1 in a confirm, unless a release up to 0.13.0 stored its block, whose try may have no barrier."""
 LOOKED_UP_OPS: Final = frozenset({"action", "then", "instead", "msg"})
 
 CAN_LOOK_UP_PARAMETER: Final = "quorumlog_can_look_up"
