@@ -1,12 +1,10 @@
 """The time from which the index by service has every transaction that belongs to a service.
 
-Releases before `FIRST_RELEASE` write no entries, so a search scans the transactions that are older. The time
-is the field `services_since` of the executor registry. An executor sets it once all registered executors
-write entries. A node of an earlier release drops the unknown field when it registers, so the time stays right
-through a rolling upgrade and a downgrade.
+Releases up to 0.13.0 wrote no entries, so a search scans the transactions that are older. The time is the
+field `services_since` of the executor registry. The first executor that writes the registry without finding
+that field sets it.
 """
 
-from collections.abc import Iterable
 from typing import Final
 
 from coordinator.models import MODELS
@@ -15,7 +13,6 @@ from coordinator.storage.index_cursors import UnionCursor
 from coordinator.storage.kv import KV
 
 FIELD: Final = "services_since"
-FIRST_RELEASE: Final = 14
 
 
 async def complete_since(kv: KV) -> int:
@@ -24,12 +21,8 @@ async def complete_since(kv: KV) -> int:
     return int(encoding.decode(registry.value).get(FIELD, 0)) if registry else 0
 
 
-async def choose_start(kv: KV, executors: Iterable[int], now_unix_ms: int) -> int:
-    """Return the time for a registry that lacks one, or 0 if one of the `executors` writes no entries."""
-    for number in executors:
-        heartbeat = await kv.get(keys.heartbeat_key(number))
-        if heartbeat is None or encoding.decode(heartbeat.value).get("release", 0) < FIRST_RELEASE:
-            return 0
+async def choose_start(kv: KV, now_unix_ms: int) -> int:
+    """Return the time for a registry that lacks one."""
     # Another node's clock may be ahead of ours.
     newest = await UnionCursor(kv, map(keys.model_prefix, MODELS), keys.age(0)).next("")
     return max(now_unix_ms, keys.created_unix_ms(newest) if newest else 0) + 1

@@ -306,7 +306,8 @@ async def read_child_outcomes(kv: KV, index: Index, parent: Workflow) -> list[Ch
             has_succeeded
             and index.service(parent.service).oldest_format(parent.run.function) >= FORMAT_SHAPES
         ):
-            text = activate(text)  # release 0.13 needs this condition: its workers would halt at a shape
+            # This raises the journal's format, which would keep it from a worker in another language.
+            text = activate(text)
         size += len(text) + 200
         if (
             child.model != "workflow"

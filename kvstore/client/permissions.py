@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from kvstore.client.auth import Auth
 from kvstore.client.connection import HISTORY_READABLE, REQUIRE_LEADER
-from kvstore.client.errors import NothingWritten, OutcomeUnknown, PolicyUnmet, RequestRefused, Unavailable
+from kvstore.client.errors import NothingWritten, OutcomeUnknown, RequestRefused, Unavailable
 from kvstore.client.failover import Failover
 from kvstore.client.interface import BasicClient
 from kvstore.client.operations import Operation, Txn
@@ -60,6 +60,4 @@ async def probe(
         with suppress(NothingWritten):  # the txn was still accepted
             await client.txn(Txn(failure=tuple(writes)), repair=repair, timeout_s=timeout_s)
     except OutcomeUnknown as error:  # the txn changes nothing either way
-        if isinstance(error.__cause__, PolicyUnmet):  # release 0.13 needs this
-            return
         raise Unavailable(error.message, code=error.code, endpoint=error.endpoint) from None

@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, PrivateAttr
 
-from quorumlog._protocol.stored_text import activate, with_shape
+from quorumlog._protocol.stored_text import activate, take_shape, with_shape
 from quorumlog.values import (
     InvalidValue,
     NotStorable,
@@ -264,6 +264,8 @@ def test_the_shape_of_an_argument_neither_imports_nor_bypasses_the_annotation(sh
     assert "this" not in sys.modules
 
 
-def test_the_result_of_a_workflow_has_what_a_client_without_shapes_needs():
-    stored = to_stored_result({7: (Item(extra=Decimal(1)),)}, "it", dict[Any, tuple[Item]])
-    assert from_stored(stored, dict[Any, tuple[Item]]) == {7: (Item(extra=Decimal(1)),)}
+def test_the_result_of_a_workflow_is_its_json_and_an_inactive_shape():
+    value, annotation = {7: (Item(extra=Decimal(1)),)}, dict[Any, tuple[Item]]
+    stored = to_stored_result(value, "it", annotation)
+    assert json.loads(take_shape(stored)[0]).keys() == from_stored(stored, annotation).keys() == {"7"}
+    assert from_stored(activate(stored), annotation) == value

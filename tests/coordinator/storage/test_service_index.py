@@ -1,6 +1,5 @@
 """A search by service reads only what it shows, and still finds what a node without that index has stored."""
 
-import asyncio
 from dataclasses import replace
 
 import pytest
@@ -12,7 +11,7 @@ from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query, find
 from coordinator.transaction import Status
 from tests.coordinator.storage.records import KV, NOW, one, stored
-from tests.support.coordinator.world import World, message, saga, virtually
+from tests.support.coordinator.world import World, saga, virtually
 from tests.support.virtual_loop import run_virtually
 
 SHOP = (4, 29, 30, 31, 700, 2998)
@@ -59,7 +58,7 @@ def test_without_the_time_or_with_unowned_transactions_all_are_scanned():
     assert search(store_with_index_since(NOW + 10), Query(scope=scope)) == {*SHOP, 9}
 
 
-def test_an_entry_is_of_a_kind_that_earlier_releases_know():
+def test_an_entry_is_read_as_one_of_the_index_by_model():
     position = f"{keys.age(NOW)}/g"
     entry = keys.service_prefix("shop/eu 1") + position
     assert schema.kind_of(entry) is schema.kind_of(keys.model_prefix("saga") + position)
@@ -67,23 +66,16 @@ def test_an_entry_is_of_a_kind_that_earlier_releases_know():
 
 
 @virtually
-async def test_the_index_is_not_trusted_while_an_earlier_release_is_registered():
-    async with World() as world:
+async def test_the_index_is_trusted_only_after_the_newest_transaction_of_a_stopped_release():
+    """That release has left its executor in the registry, and its clock was ahead."""
+    world, ahead = World(), keys.NEWEST_MS - 10
+    left = {
+        keys.REGISTRY: encoding.encode({"node": "old", "epoch": 1, "executors": [[1, "old"]]}),
+        keys.heartbeat_key(1): encoding.encode({"participants": [], "release": 13}),
+        f"{keys.model_prefix('saga')}{keys.age(ahead)}/ahead": b"",
+    }
+    world.disk.write(Write(puts=left))
+    async with world:
         await world.client.submit(saga("first"))
         await world.finished("first")
-        assert await service_index.complete_since(world.leader)
-
-        registry = encoding.decode(world.disk.items[keys.REGISTRY].value)
-        old = registry["epoch"] + 1
-        joined = {"node": "old", "epoch": old, "executors": [[old, "old"]]}
-        heartbeat = {keys.heartbeat_key(old): encoding.encode({"participants": [], "release": 13})}
-        world.disk.write(Write(puts={keys.REGISTRY: encoding.encode(joined), **heartbeat}))
-        ahead = registry[service_index.FIELD] + 3_600_000
-        world.disk.write(Write(puts={f"{keys.model_prefix('saga')}{keys.age(ahead)}/ahead": b""}))
-        await world.client.prepare(message("second"))
-        await asyncio.sleep(0.2)
-        assert len(encoding.decode(world.disk.items[keys.REGISTRY].value)["executors"]) == 2
-        assert not await service_index.complete_since(world.leader)
-
-        await asyncio.sleep(10)  # it is fenced
         assert await service_index.complete_since(world.leader) == ahead + 1

@@ -159,7 +159,7 @@ async def pair(run: Run) -> tuple:
 @pytest.mark.parametrize("has_older_worker", [False, True])
 @virtually
 async def test_a_childs_result_has_its_shape_only_if_all_workers_read_it(world, has_older_worker) -> None:
-    """Otherwise a replay in one worker would get another value than the first run in another."""
+    """A worker that follows the OpenAPI file may announce an older format, and must still get the parent."""
     async with running(world, pair, service="pairs") as child:
 
         async def order(run: Run) -> None:

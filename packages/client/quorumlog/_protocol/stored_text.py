@@ -3,11 +3,11 @@
     [1, "9.90"]
     {"as": "tuple", "parts": [[{"as": "Decimal"}, [1]]]}
 
-That line is the value's *shape* (`values/shapes.py`). Releases up to 0.13.0 cannot parse it. They wrote a
-list of *corrections* there (`values/migrations.py`), and skip those that they do not know.
+That line is the value's *shape* (`values/shapes.py`). Releases up to 0.13.0 wrote a list of *corrections*
+there (`values/migrations.py`).
 
 A workflow's arguments and result have such a list, which may contain a shape. It is inactive until `activate`
-takes it out. So a journal that has the result of a child as it is stored means the same to every release.
+takes it out. So a journal that has the result of a child as it is stored means the same to every worker.
 """
 
 import json

@@ -8,7 +8,7 @@ the keys of a dict except those listed, `type` converts to a standard type, and 
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn
 from uuid import UUID
 
 from .codec import from_json
-from .equality import JSON_TYPES, differences
+from .equality import JSON_TYPES
 from .errors import NotStorable
 from .parts import is_model, replace, walk
 
@@ -24,7 +24,6 @@ STANDARD_TYPES: Final[dict[str, type]] = {
     kind.__name__: kind for kind in (date, datetime, time, timedelta, Decimal, UUID, set, frozenset)
 }
 """The types that a correction can name."""
-ALREADY_LOST: Final = "it was lost before"
 
 
 def decode_corrected(text: str, corrections: Sequence[Any], annotation: Any) -> Any:
@@ -48,24 +47,6 @@ def _correct(kind: str, detail: Any, part: Any) -> Any:
     if kind == "type" and part is not None and type(part) in JSON_TYPES:
         return from_json(json.dumps(part), STANDARD_TYPES[detail])
     return part
-
-
-def corrections_for(value: Any, text: str, annotation: Any) -> list[Any]:
-    """Return the corrections for a client that reads no shapes. Release 0.13 needs this."""
-    corrections: list[Any] = []
-    try:
-        received = from_json(text, annotation)
-    except Exception:  # a validator may raise anything
-        received, corrections = json.loads(text), [[[], "unconverted", None]]
-    for sent, part, _, path, _ in differences(value, received, models_as_dicts=True, by_parts=True):
-        if isinstance(sent, LostPart):
-            corrections.append([path, "lost", ALREADY_LOST])
-        elif isinstance(sent, Mapping) and isinstance(part, dict):
-            if all(type(key) in JSON_TYPES for key in sent):
-                corrections.append([path, "keys", [key for key in sent if isinstance(key, str)]])
-        elif type(sent) in STANDARD_TYPES.values() and type(part) in JSON_TYPES:
-            corrections.append([path, "type", type(sent).__name__])
-    return sorted(corrections, key=lambda correction: len(correction[0]))
 
 
 class LostPart:

@@ -36,7 +36,7 @@ from .classes import class_name, find_class
 from .codec import convert, to_stored_json
 from .equality import JSON_TYPES
 from .errors import InvalidValue
-from .migrations import ALREADY_LOST, LostPart
+from .migrations import LostPart
 from .parts import is_model, parts_of, path_key, set_field
 from .sameness import class_of, is_converted_input, is_mismatch, is_same_scalar, setting_of, zone_of
 
@@ -140,7 +140,7 @@ class Restorer(NamedTuple):
     def restore(self, value: Any, shape: Shape) -> Any:
         """Return a decoded value in its shape. Raises InvalidValue if a class is missing."""
         if "lost" in shape:
-            return LostPart(ALREADY_LOST, value)
+            return LostPart("it was lost before", value)
         if "json" in shape and self.is_own:
             value = deepcopy(shape["json"])
         is_unconverted = type(value) in JSON_TYPES and value is not None

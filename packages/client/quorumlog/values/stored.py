@@ -5,15 +5,16 @@ annotation converts, so that a deploy can change a class. What that would lose i
 """
 
 import json
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from .._protocol.stored_text import Shape, as_correction, join_stored, split_stored, with_shape
 from .adapters import has_model, is_converted
 from .codec import from_json, secret_masks, to_stored_json, to_text
-from .equality import MASKED_REMEDY, Difference
+from .equality import JSON_TYPES, MASKED_REMEDY, Difference, differences
 from .errors import InvalidValue, NotStorable
-from .migrations import corrections_for, decode_corrected, without_lost_parts
+from .migrations import STANDARD_TYPES, LostPart, decode_corrected, without_lost_parts
 from .parts import format_path, is_model, parts_of, walk
 from .sameness import find_change, is_mismatch, is_plain
 from .shapes import Restorer, shape_of
@@ -33,11 +34,9 @@ def to_stored(value: Any, what: str, annotation: Any) -> str:
 
 
 def to_stored_result(value: Any, what: str, annotation: Any) -> str:
-    """Like `to_stored`, for the result of a whole workflow, which clients of any release may read."""
+    """Like `to_stored`, for the result of a whole workflow, whose shape is inactive (`stored_text.py`)."""
     text, shape = _encode(value, what, annotation, is_input=False)
-    if not shape:
-        return text
-    return join_stored(text, [*corrections_for(value, text, annotation), as_correction(shape)])
+    return join_stored(text, [as_correction(shape)] if shape else [])
 
 
 def to_stored_input(value: Any, what: str, annotation: Any) -> tuple[str, Shape]:
@@ -57,11 +56,28 @@ def check_models(value: Any, what: str) -> None:
     if not is_model(value):
         for part in (parts_of(value) or {}).values():
             check_models(part, what)
-    elif corrections_for(value, to_stored_input(value, what, type(value))[0], type(value)):
+    elif _is_changed_by_json(value, to_stored_input(value, what, type(value))[0]):
         name = type(value).__name__
         raise NotStorable(
             f"{what} cannot be stored: JSON would change a field of its {name}. Pass the function"
         )
+
+
+def _is_changed_by_json(model: Any, text: str) -> bool:
+    """Return whether a model that its class reads from `text` lacks a part, a key or a standard type."""
+    try:
+        received = from_json(text, type(model))
+    except Exception:  # a validator may raise anything
+        return True
+    for sent, part, *_ in differences(model, received, models_as_dicts=True, by_parts=True):
+        if isinstance(sent, Mapping) and isinstance(part, dict):
+            if all(type(key) in JSON_TYPES for key in sent):
+                return True
+        elif isinstance(sent, LostPart) or (
+            type(sent) in STANDARD_TYPES.values() and type(part) in JSON_TYPES
+        ):
+            return True
+    return False
 
 
 def from_stored(stored: str, annotation: Any, *, is_own: bool = True) -> Any:
