@@ -2,7 +2,7 @@
 
 Payloads are compared as JSON, excluding these parts:
 
-    credentials   fields and query parameters with credential-like names, and secrets in a payload's URLs
+    credentials   fields and query parameters named in `frozen_names.py`, and secrets in a payload's URLs
     timestamps    dates with a time of day, as in ISO 8601 or HTTP, and Unix times from 2017 to 2049
     hosts         the host of a participant's URL
 
@@ -21,9 +21,9 @@ from urllib.parse import parse_qsl
 
 from .errors import BadRequest
 from .fields import Fields
+from .frozen_names import is_credential_name, is_one_time_name, is_secret_name
 from .grpc_calls import method_of
 from .payloads import Payload
-from .redaction import is_credential_name, is_secret_name, redact_url
 
 PARAMETER: Final = "quorumlog_digest"
 """The query parameter that carries a call's digest."""
@@ -35,9 +35,9 @@ FORMAT: Final = re.compile(r"[0-9a-f]{8}")
 PARSED_CHARACTERS_MAX: Final = 32_768
 """The most payload text parsed per saga or message. Parsing it blocks the coordinator for about 1 ms."""
 
-_ONE_TIME_NAME: Final = re.compile(r"(\b|_)(nonce|otp|pin|cv[cv])(\b|_)", re.I)
 _ORIGIN: Final = re.compile(r"\Ahttps?://[^/?]*", re.I)
 _URL: Final = re.compile(r'://[^\s"]+')
+_USER_INFO: Final = re.compile(r"(?<=://)[^/\s]*@")
 _TIMESTAMP: Final = re.compile(
     r"""([:,\[])(?="?[12]|"[MTWFS])(?:  # a whole value
         ("?)(?:1[5-9]|2[0-4])\d{8}(?:\d{3}){0,3}(?:\.\d+)?\2
@@ -101,7 +101,7 @@ def read_digests(fields: Fields, gid: str, calls: Iterable[tuple[str, Payload]])
 
 def is_excluded(name: str) -> bool:
     """Return whether a field or parameter with this name is excluded from digests."""
-    return is_credential_name(name) or _ONE_TIME_NAME.search(name) is not None
+    return is_credential_name(name) or is_one_time_name(name)
 
 
 def _hash(parts: list[str]) -> str:
@@ -124,7 +124,20 @@ def _body_key(payload: Payload, times: list[str]) -> str:
         text = _mask_timestamps(parse_without_credentials(payload), times)
     except ValueError, RecursionError:  # not JSON, so a credential's extent is unknown
         return "" if is_secret_name(payload) else payload
-    return _URL.sub(lambda url: redact_url(url[0]), text) if "?" in text or "@" in text else text
+    return _URL.sub(_mask_url, text) if "?" in text or "@" in text else text
+
+
+def _mask_url(url: re.Match[str]) -> str:
+    """Mask a URL's user info and query values. Unlike `redact_url`, this must never change."""
+    base, mark, query = _USER_INFO.sub("***@", url[0]).partition("?")
+    return base + mark + "&".join(map(_mask_parameter, query.split("&")))
+
+
+def _mask_parameter(parameter: str) -> str:
+    name, _, value = parameter.partition("=")
+    if not value.strip("="):  # a key without a name, perhaps in base64
+        return "***" if name else parameter
+    return parameter if name == "method" else f"{name}=***"
 
 
 def _strip_credentials(fields: dict[str, Any]) -> dict[str, Any]:

@@ -3,6 +3,8 @@
 The library, the coordinator and the CLI share these rules. A credential may be a URL's user info, a query
 value or a header value. URL paths are not secret, and neither are gRPC method URLs, whose query only names a
 service.
+
+These rules may change, so no stored hash may depend on them. Hashes use `frozen_names.py`.
 """
 
 import html
@@ -22,7 +24,6 @@ _SECRET_NAME: Final = re.compile(
     re.I,
 )
 """Matches credential names, but not `author`, `credit` or `passenger`."""
-_SECRET_KEY: Final = re.compile(r"(api|access|private|signing|encryption|subscription|master).?key", re.I)
 _SECRET_CHARACTERS_MIN: Final = 4
 """The shortest secret to mask. Shorter values would match unrelated text."""
 _PUBLIC_NAME: Final = re.compile(r"(\b|_)(?i:id)$|[a-z]I[dD]$|(?i:^(accept|content-|idempotency|trace))")
@@ -43,16 +44,6 @@ def redact(text: str, secrets: Sequence[str] = ()) -> str:
     for secret in secrets:
         text = text.replace(secret, MASK)
     return _WORD.sub(_redact_word, text) if "?" in text or "@" in text else text
-
-
-def is_secret_name(name: str) -> bool:
-    """Return whether a field or a parameter is named like a credential."""
-    return _SECRET_NAME.search(name) is not None
-
-
-def is_credential_name(name: str) -> bool:
-    """Return whether a name denotes a credential. A bare `key` does not, since it usually names a row."""
-    return is_secret_name(name if _SECRET_KEY.search(name) else name.lower().replace("key", ""))
 
 
 def redact_json(text: str) -> str:

@@ -16,8 +16,9 @@ from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
 from ..._protocol.entries import FINGERPRINT_ORDERED, Entry
+from ..._protocol.frozen_names import is_secret_name
 from ..._protocol.holds import DIFFERS
-from ..._protocol.redaction import is_secret_name, redact
+from ..._protocol.redaction import redact
 from ..introspection.functions import globals_of
 from ..introspection.shared_state import is_library, package_of
 from ..introspection.snapshots import are_equal

@@ -30,7 +30,7 @@ from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
-from ..._protocol.redaction import is_credential_name
+from ..._protocol.frozen_names import is_credential_name
 from ...values import parameters_of
 from ...values.parts import field_names, has_default
 from ..introspection.functions import closure_of, positional_defaults, unwrap

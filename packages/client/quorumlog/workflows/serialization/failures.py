@@ -18,7 +18,8 @@ from numbers import Number
 from typing import Any, Final
 
 from ..._protocol.entries import Entry
-from ..._protocol.redaction import is_credential_name, is_secret_name, redact
+from ..._protocol.frozen_names import is_credential_name, is_secret_name
+from ..._protocol.redaction import redact
 from ...errors import StepFailed
 from ...values import NotStorable, from_stored, to_stored
 from ...values.classes import class_name, find_class
