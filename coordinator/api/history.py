@@ -20,7 +20,7 @@ from coordinator.workflows.history import State, Step, open_steps
 from coordinator.workflows.inspection import Inspection, inspect, peek
 from coordinator.workflows.responses import Location
 from quorumlog._protocol.entries import Entry
-from quorumlog._protocol.redaction import redact, redact_json
+from quorumlog._protocol.redaction import redact, redact_fields, redact_json
 from quorumlog._protocol.stored_text import split_stored
 
 STEPS_DEFAULT: Final = 100
@@ -111,7 +111,7 @@ class _View:
             "values_hidden": inspection.is_hidden,
             "arguments": self._value(inspection.arguments),
             "progress": self._value(inspection.progress),
-            "result": self._value(inspection.result),
+            "result": self._value(inspection.result, inspection.function),
             "failures": [*map(self._failure, inspection.history.failures)],
         }
 
@@ -138,7 +138,7 @@ class _View:
         yield from (_wait("child", child) for child in running_children)
 
     def step(self, step: Step, *, in_full: bool) -> Json:
-        result, is_action = self._value(step.result), step.key.op == "action"
+        result, is_action = self._value(step.result, step.name), step.key.op == "action"
         is_truncated = not in_full and len(result or "") > VALUE_CHARACTERS_MAX
         return {
             "id": step.key.branch_id,
@@ -164,7 +164,7 @@ class _View:
         }
 
     def delivery(self, entry: Entry) -> Json:
-        value = self._value(entry.data or "null")
+        value = self._value(entry.data or "null", entry.name)
         return {
             "type": entry.kind,
             "name": entry.name,
@@ -184,16 +184,16 @@ class _View:
             "traceback": self._traceback(failure.traceback),
         }
 
-    def _value(self, data: str | None) -> str | None:
-        return None if self._inspection.is_hidden or not data else redact_json(split_stored(data)[0])
+    def _value(self, data: str | None, source: str = "") -> str | None:
+        return None if self._inspection.is_hidden or not data else redact_json(split_stored(data)[0], source)
 
     def _text(self, text: str) -> str | None:
-        return None if self._inspection.is_hidden or not text else redact(text, self._secrets)
+        return None if self._inspection.is_hidden or not text else redact_fields(text, self._secrets)
 
     def _traceback(self, text: str) -> str | None:
         """Return a redacted traceback. If values are hidden, keep only the file and line of each frame."""
         shown = "\n".join(_FRAME.findall(text)) if self._inspection.is_hidden else text
-        return redact(shown) or None
+        return redact_fields(shown) or None
 
 
 def _wait(

@@ -27,7 +27,7 @@ from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
 from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, Options, Status, Transaction
 from quorumlog._protocol.payloads import Payload, as_bytes, as_text
-from quorumlog._protocol.redaction import MASK, redact, redact_json, redact_url
+from quorumlog._protocol.redaction import MASK, redact, redact_fields, redact_json, redact_url
 
 type Json = dict[str, object]
 
@@ -337,7 +337,7 @@ def _attempt(attempt: Attempt, secrets: list[str]) -> Json:
         "duration_ms": attempt.duration_ms,
         "result": attempt.result.value,
         "status_code": attempt.status_code,
-        "detail": redact(attempt.detail, secrets),
+        "detail": redact_fields(attempt.detail, secrets),
         "next_attempt": rfc3339(attempt.retry_unix_ms),
     }
 

@@ -291,6 +291,32 @@ async def test_credentials_are_masked(world: World) -> None:
     )
 
 
+@virtually
+async def test_codes_are_masked_wherever_they_are_shown_but_the_caller_gets_them(world: World) -> None:
+    code = 9_876_543_210
+
+    async def generate_pin() -> int:
+        return code
+
+    async def order(run: Run, card: dict, *, cvv: int) -> dict:
+        await run.set_progress({"otp_code": code})
+        with suppress(Refused):
+            await run.step(refuse, f"pin={await run.step(generate_pin)} is wrong")
+        with suppress(Exception):
+            await run.step(broken, f"cvv={cvv}", retry=Retry(attempts=1))
+        return {"totp": await run.event("otp"), **await run.step(echo, card)}
+
+    async with running(world, order) as flow:
+        await flow.start("1", {"securityCode": code, "holder": "ada"}, cvv=code)
+        await flow.send("1", "pin", code)  # stays unreceived
+        await flow.send("1", "otp", code)
+        assert await flow.result("1") == {"totp": code, "securityCode": code, "holder": "ada"}
+    told = await story(world)
+    text = json.dumps([told, await get(world, "/v1/transactions/1")]) + await shown(world)
+    assert str(code) not in text
+    assert "ada" in told["result"] and told["unreceived"][0]["value"] == '"***"'
+
+
 @pytest.mark.sampled(cases=1)
 @pytest.mark.parametrize("options", [({"hide_values": True}, {}), ({}, {"hide_values": True})])
 @virtually

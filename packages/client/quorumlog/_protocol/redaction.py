@@ -11,6 +11,7 @@ import html
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, unquote, unquote_plus
 
@@ -31,6 +32,31 @@ _PUBLIC_NAME: Final = re.compile(r"(\b|_)(?i:id)$|[a-z]I[dD]$|(?i:^(accept|conte
 _OTHER_CHARACTERS_MIN: Final = 16
 """Under any other name, a value counts as a credential if it is token-length, unlike a date or SKU."""
 
+_CODE: Final = re.compile(
+    r"""\b (?: (?:card|atm|sim|sms|user|new|old)? (?:cv[cvn]|ccv|csc|cav|pin|[ht]?otp) (?:s|code|number)?
+             | (?: card | sec | security | verify | verification | auth | authori[sz]ation | authenticat[a-z]+
+                 | access | login | recovery | backup | sms | [2m]fa | factor | one\ ?time ) \ ?codes?
+             | card\ ?(?:verification|security) (?:\ ?(?:value|number|code))?$ | [2m]fa$
+             | [a-z]*pass\ ?(?:words?|wd|codes?|phrase) | pwd | secret
+           ) \b""",
+    re.X,
+)
+"""Matches the words of a name for a *code*: a card's code, a PIN or a password, which may be a number.
+Only whole words count, so `shipping` and `pinned` do not match."""
+_ABOUT_CODE: Final = re.compile(
+    r"\b(ids?|at|count|attempts|retries|tries|length|limit|ttl|timeout|expiry|expires( in)?|seconds|minutes"
+    r"|days|check|result|status|type|method|channel|provider|version|url|(result|response|status) code)$"
+)
+"""Matches the words of a name that only describes a code, such as `pin_attempts` or `cvc_check`."""
+_TOKEN: Final = re.compile(r"\b(pass|(?<!max )(?<!per )token|(api|access|private) ?key)$")
+"""Matches the words of a name whose own number is secret, but not the numbers inside it, such as a price."""
+_NAME_WORD: Final = re.compile(r"2(?i:fa)(?![a-z])|[A-Z]+s?(?![a-z])|[A-Z]?[a-z]+")
+_NAME_CHARACTERS_MAX: Final = 200
+"""Only the end of a longer name is searched for codes. That bounds the cost, and the cache of names."""
+_LABEL: Final = re.compile(r"""(?<![\w%\[\]-])([\w%\[\]-]++)(?:=|\\?["']\s*:\s*|[:>]\s*(?=\d))""")
+"""Matches what precedes a value in `cvv=a`, `"cvv": a`, `cvv: 1` or `<cvv>1`, but not in "pin: try again"."""
+_LABELLED_VALUE: Final = re.compile(r"""\\?"[^"]*"?|'[^']*'?|[^\s&,;<"')}\]]+""")
+
 _USER_INFO: Final = re.compile(r"(?<=://)[^/\s]*@")
 _WORD: Final = re.compile(r'[^\s"<>`]+')
 _PUNCTUATION: Final = ".,:;')]}\\"
@@ -46,13 +72,37 @@ def redact(text: str, secrets: Sequence[str] = ()) -> str:
     return _WORD.sub(_redact_word, text) if "?" in text or "@" in text else text
 
 
-def redact_json(text: str) -> str:
-    """Mask URL credentials in a JSON value, and strings in fields with credential-like names. Invalid JSON is
-    masked as by `redact`, or entirely if it contains such a field name."""
+def redact_fields(text: str, secrets: Sequence[str] = ()) -> str:
+    """Like `redact`, but also mask codes that the text labels, as in `cvv=737` or in quoted JSON.
+
+    This is only for what people read. A program gets the text of a refusal with its codes.
+    """
+    text, parts, position = redact(text, secrets), list[str](), 0
+    while label := _LABEL.search(text, position):
+        words = _words(unquote(label[1]))
+        value = _LABELLED_VALUE.match(text, label.end()) if _is_code(words) or _TOKEN.search(words) else None
+        parts.append(text[position : label.end()] + (MASK if value else ""))
+        position = (value or label).end()
+    return "".join(parts) + text[position:]
+
+
+def redact_json(text: str, source: str = "") -> str:
+    """Mask a JSON value for people to read: the strings under names of credentials, the strings and numbers
+    under names of codes, and what `redact_fields` masks in other strings.
+
+    `source` names the step or the event that the value comes from. Invalid JSON is masked as by
+    `redact_fields`, or entirely if it has a field with such a name.
+    """
     try:
-        return _redact_value(json.loads(text, parse_int=_Number, parse_float=_Number), is_secret=False)
+        value = json.loads(text, parse_int=_Number, parse_float=_Number)
+        words = _words(source)
+        # The result of `send_otp` may be the code, but also "sent" or a receipt.
+        is_code = _is_code(words) and not isinstance(value, dict) and any(map(str.isdigit, text))
+        return _redact_value(value, words, is_secret=False, is_code=is_code)
     except ValueError, RecursionError:
-        return MASK if any(map(_SECRET_NAME.search, re.findall(r'"([^"]*)"\s*:', text))) else redact(text)
+        names = re.findall(r'"([^"]*)"\s*:', text)
+        has_secret = any(_SECRET_NAME.search(name) or _is_code(_words(name)) for name in names)
+        return MASK if has_secret else redact_fields(text)
 
 
 class _Number(str):
@@ -61,20 +111,38 @@ class _Number(str):
     __slots__ = ()
 
 
-def _redact_value(value: object, *, is_secret: bool) -> str:
+def _redact_value(value: object, words: str, *, is_secret: bool, is_code: bool) -> str:
+    """Return a value as masked JSON. `words` are those of its name."""
     if isinstance(value, _Number):
-        return value
+        return _to_json(MASK) if is_code or _TOKEN.search(words) else value
     if isinstance(value, str):
-        return _to_json(MASK if is_secret and value else redact(value))
+        return _to_json(MASK if (is_secret or is_code) and value else redact_fields(value))
     if isinstance(value, list):
-        return "[" + ", ".join([_redact_value(item, is_secret=is_secret) for item in value]) + "]"
+        items = [_redact_value(item, words, is_secret=is_secret, is_code=is_code) for item in value]
+        return "[" + ", ".join(items) + "]"
     if isinstance(value, dict):
-        fields = []
+        fields, outer = [], words.rpartition(" ")[2]
         for name, member in value.items():
-            redacted = _redact_value(member, is_secret=is_secret or bool(_SECRET_NAME.search(name)))
+            inner = _words(name)
+            redacted = _redact_value(
+                member,
+                inner,
+                is_secret=is_secret or bool(_SECRET_NAME.search(name)),
+                is_code=_is_code(f"{outer} code" if inner == "code" else inner, is_inside_code=is_code),
+            )
             fields.append(f"{_to_json(redact(name))}: {redacted}")
         return "{" + ", ".join(fields) + "}"
     return _to_json(value)
+
+
+def _words(name: str) -> str:
+    """Return the words of a name in lower case: "card cvv" for `cardCVV2` or `card_cvv`."""
+    return " ".join(_NAME_WORD.findall(name[-_NAME_CHARACTERS_MAX:])).lower()
+
+
+@lru_cache(1_024)
+def _is_code(words: str, *, is_inside_code: bool = False) -> bool:
+    return bool(is_inside_code or _CODE.search(words)) and not _ABOUT_CODE.search(words)
 
 
 def redact_url(url: str) -> str:
