@@ -97,9 +97,10 @@ def record(
     detail: str,
     *,
     is_unclear: bool = False,
+    retry_after_s: float = 0.0,
 ) -> None:
     """Record the end of the running attempt of `key`. Do nothing if no attempt is running, since its outcome
-    is already known. `detail` describes the participant's response.
+    is already known. `detail` describes the participant's response, and `retry_after_s` is its `Retry-After`.
     """
     call = transaction.calls.get(key)
     if call is None or call.running_since is None:
@@ -135,7 +136,9 @@ def record(
     else:
         if result not in (Result.ONGOING, Result.LOST):  # neither is a failure of the participant
             call.failures += 1
-        call.retry_at = retry_at(call, transaction.options, now, random)
+        call.retry_at = max(
+            retry_at(call, transaction.options, now, random), now + round(retry_after_s * 1000)
+        )
         if refusal and transaction.model in TWO_PHASE and not is_reuse:
             if refusal.is_conflict:
                 transaction.last_error = _describe_conflict(transaction, key)

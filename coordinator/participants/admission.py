@@ -168,7 +168,7 @@ class Slot:
                 if counts_for_address:  # it accepted the connection; latency counts against the route only
                     address.breaker.record_success(0.0, timeout_s)
                 if counts_for_route and has_failed:
-                    route.breaker.record_failure(answer.detail, answer.retry_after_s)
+                    route.breaker.record_failure(answer.detail)
                 elif counts_for_route:
                     route.breaker.record_success(answer.duration_ms / 1000, timeout_s)
         owner.slot_released(route)

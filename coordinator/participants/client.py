@@ -18,7 +18,6 @@ from coordinator.participants.protocol import (
     classify,
     is_json_rpc,
     is_unclear_response,
-    parse_retry_after,
     reason,
     redirect,
 )
@@ -27,6 +26,7 @@ from coordinator.transaction import Result
 from quorumlog._protocol.answers import UNCLEAR_ADVICE
 from quorumlog._protocol.redaction import redact, secrets_of
 from quorumlog._protocol.signing import Keys
+from quorumlog._protocol.unavailability import requested_delay_s
 from quorumlog._text.printable import one_line
 
 ROTATIONS_MAX: Final = 4096
@@ -229,15 +229,7 @@ def _interpret(request: Request, reply: Reply) -> ParsedResponse:
         detail = f"HTTP {status}: an answer of more than {RESULT_BYTES_MAX >> 10} KiB, which was not kept"
     else:
         detail, kept = "", body
-    return ParsedResponse(result, status, detail, kept, _retry_after_s(reply), is_unclear)
-
-
-def _retry_after_s(reply: Reply) -> float:
-    """Return the `Retry-After` of a 429 or 503 in seconds; 0 if it is missing or invalid."""
-    if reply.status not in (429, 503):
-        return 0.0
-    text, date = (reply.headers.get(name, b"").decode("latin-1") for name in (b"retry-after", b"date"))
-    return parse_retry_after(text, date)
+    return ParsedResponse(result, status, detail, kept, requested_delay_s(status, reply.headers), is_unclear)
 
 
 def _short_line(text: str) -> str:

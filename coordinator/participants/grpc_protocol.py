@@ -7,7 +7,7 @@ from typing import Final
 
 from coordinator.errors import BadRequest
 from coordinator.participants.channels import Status
-from coordinator.participants.protocol import RESULTS, RETRY_AFTER_S_MAX, ParsedResponse, Request
+from coordinator.participants.protocol import RESULTS, ParsedResponse, Request
 from coordinator.pb.dtm_pb2 import WorkflowData
 from coordinator.transaction import Result, Transaction
 from quorumlog._protocol import fingerprints, payload_digests
@@ -15,6 +15,7 @@ from quorumlog._protocol.answers import NEVER_CAME
 from quorumlog._protocol.grpc_calls import Metadata, describe, method_of, to_metadata, verdict
 from quorumlog._protocol.payloads import as_bytes
 from quorumlog._protocol.signing import Keys
+from quorumlog._protocol.unavailability import RETRY_AFTER_S_MAX
 
 _DONE: Final = ParsedResponse(Result.DONE, None)
 _FAILURES: Final = {"UNAVAILABLE": Result.UNREACHABLE, "DEADLINE_EXCEEDED": Result.TIMEOUT}

@@ -11,7 +11,6 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qs, parse_qsl, quote, urljoin
@@ -43,9 +42,6 @@ RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": 
 _COMMON_SUCCESS_BODIES: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
 """The most common response bodies. They count as success without being parsed."""
 _JSON_RPC_CODES: Final = {-32901: "FAILURE", -32902: "ONGOING"}
-
-RETRY_AFTER_S_MAX: Final = 3600.0
-"""A longer `Retry-After` may be a mistake, and is capped at this."""
 
 
 @dataclass(slots=True)  # `frozen` would make construction three times as slow
@@ -304,22 +300,3 @@ def _parse_json(text: str) -> Any:
         return json.loads(text.removeprefix("\ufeff"))
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
-
-
-def parse_retry_after(text: str, date: str) -> float:
-    """Return the seconds to wait; 0 if `text` is empty or invalid. An absolute time is measured from `date`,
-    the response's `Date` header, since the server's clock may differ from ours."""
-    if re.fullmatch("[0-9]+", text):
-        return min(float(text), RETRY_AFTER_S_MAX)
-    until = _parse_date(text)
-    if until is None:
-        return 0.0
-    responded_at = _parse_date(date) or datetime.now(UTC)
-    return min(max((until - responded_at).total_seconds(), 0.0), RETRY_AFTER_S_MAX)
-
-
-def _parse_date(text: str) -> datetime | None:
-    try:
-        return datetime.strptime(text, "%a, %d %b %Y %H:%M:%S GMT").replace(tzinfo=UTC)
-    except ValueError:
-        return None

@@ -49,11 +49,11 @@ class ReportedBreaker(CircuitBreaker):
         self._is_remote = False
         super().record_success(latency_s, timeout_s)
 
-    def record_failure(self, reason: str, retry_after_s: float = 0.0) -> None:
+    def record_failure(self, reason: str) -> None:
         if not self._failures:
             self._failing_since_unix_ms = self._unix_ms()
         self._is_remote = False
-        super().record_failure(reason, retry_after_s)
+        super().record_failure(reason)
 
     def inherit(self, reported: Participant) -> None:
         """Adopt the open breaker of another executor. Its clock may be skewed, so the backoff is capped."""

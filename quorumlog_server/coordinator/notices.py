@@ -27,10 +27,10 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from coordinator.attention.alerts import Notice, Recipient, Undelivered
-from coordinator.participants.protocol import parse_retry_after
 from ngrpc.tls.credentials import channel_credentials
 from quorumlog._protocol import webhooks
 from quorumlog._protocol.hints import tx_command
+from quorumlog._protocol.unavailability import parse_retry_after
 from quorumlog._text.durations import duration_s
 from quorumlog._text.files import decoded
 from quorumlog._text.printable import printable

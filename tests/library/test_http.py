@@ -121,6 +121,14 @@ async def test_a_follower_is_recognized_by_both_parsers(send: Send, other_header
     assert server.connections == 1
 
 
+async def test_retry_after_is_read_if_the_service_is_unavailable(send: Send) -> None:
+    dated = b"Retry-After: Sun, 06 Nov 1994 08:50:37 GMT\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT"
+    heads = [(429, b"retry-after: 7"), (503, dated), (503, b"Retry-After: \xff"), (500, b"Retry-After: 7")]
+    server = Server(*(b"HTTP/1.1 %d No\r\n%b\r\nContent-Length: 0\r\n\r\n" % head for head in heads))
+    async with server.running() as url:
+        assert [(await send(url)).retry_after_s for _ in heads] == [7, 60, 0, 0]
+
+
 async def test_a_connection_with_surplus_bytes_is_not_reused(send: Send) -> None:
     server = Server(OK + OK.replace(b"ok", b"no"), OK)
     async with server.running() as url:

@@ -13,6 +13,7 @@ import h11
 
 from ._protocol.answers import verdict
 from ._protocol.headers import merged
+from ._protocol.unavailability import requested_delay_s
 from .io import Io, Stream
 from .names import host_named
 from .tls import ClientTls, client_context, handshake_failure
@@ -57,6 +58,8 @@ class Reply(NamedTuple):
     """Whether the node reported that it is a follower, so the leader would respond faster."""
     is_compressed: bool = False
     """Whether the body has a content encoding, so that `text` is undecoded."""
+    retry_after_s: float = 0.0
+    """The delay that an unavailable service requested with `Retry-After`, or 0."""
 
     @property
     def verdict(self) -> str:
@@ -138,16 +141,13 @@ class _Connection:
         protocol.send(request)
         protocol.send(h11.EndOfMessage())
         protocol.receive_data(received)
-        status, text, is_from_follower, has_barrier, encoding = 0, bytearray(), False, False, b""
+        status, text, headers = 0, bytearray(), dict[bytes, bytes]()
         while True:
             event = protocol.next_event()
             if event is h11.NEED_DATA:
                 protocol.receive_data(await deadline.wait(self.stream.receive))
             elif isinstance(event, h11.Response):
-                status = event.status_code
-                is_from_follower = (b"quorumlog-role", b"follower") in event.headers
-                has_barrier = (b"quorumlog-barrier", b"1") in event.headers
-                encoding = dict(event.headers).get(b"content-encoding", b"")
+                status, headers = event.status_code, dict(event.headers)
             elif isinstance(event, h11.Data):
                 text += event.data
                 if len(text) > ANSWER_BYTES_MAX:
@@ -155,12 +155,14 @@ class _Connection:
             elif isinstance(event, h11.EndOfMessage):
                 is_done = protocol.our_state is protocol.their_state is h11.DONE
                 self.is_reusable = is_done and not protocol.trailing_data[0]
+                encoding = headers.get(b"content-encoding", b"")
                 return Reply(
                     status,
                     text.decode(errors="replace"),
-                    has_barrier=has_barrier,
-                    is_from_follower=is_from_follower,
+                    has_barrier=headers.get(b"quorumlog-barrier") == b"1",
+                    is_from_follower=headers.get(b"quorumlog-role") == b"follower",
                     is_compressed=bool(text) and encoding.lower() not in (b"", b"identity"),
+                    retry_after_s=requested_delay_s(status, headers),
                 )
 
 

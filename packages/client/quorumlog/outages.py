@@ -18,9 +18,8 @@ from typing import Final, NamedTuple
 from ._protocol.answers import UNCLEAR
 from ._protocol.backoff import backoff_s
 from ._protocol.circuit_breaker import INITIAL_LIMIT, CircuitBreaker, ConcurrencyLimit, without_ids
+from ._protocol.unavailability import UNAVAILABLE_STATUSES
 
-DOWN_STATUSES: Final = (0, 429, 502, 503, 504)
-"""No response at all, or the statuses with which a service or its proxy says that it is unavailable."""
 ERRORS_MIN: Final = 6
 RETRIES_MAX: Final = 32
 """The highest limit on a route's concurrent retries."""
@@ -41,7 +40,7 @@ def health_of(status: int, verdict: str) -> Health:
     """Classify an HTTP response by its status and its `Reply.verdict`."""
     if verdict in ("SUCCESS", "FAILURE", "ONGOING", UNCLEAR):
         return Health.UP
-    return Health.DOWN if status in DOWN_STATUSES else Health.FAILING
+    return Health.DOWN if status in UNAVAILABLE_STATUSES else Health.FAILING
 
 
 class Permit(NamedTuple):

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.execution import executor
+from coordinator.participants.protocol import Answer
 from coordinator.storage.kv import Write
 from coordinator.transaction import Result, Status
 from quorumlog._protocol.circuit_breaker import INITIAL_LIMIT
@@ -95,6 +96,23 @@ async def test_an_operator_does_not_wait_for_the_backoff() -> None:
         world.participants.answers.clear()
         await world.client.retry("g0", "somebody")
         await world.finished("g0", 0.1)
+
+
+@virtually
+async def test_retry_after_delays_only_its_own_call() -> None:
+    async with World() as world:
+        answer, limited = (
+            world.participants.answer,
+            [Answer(Result.BAD_ANSWER, 429, "", 1, "", retry_after_s=40)],
+        )
+        world.participants.answer = lambda request: limited.pop() if limited else answer(request)
+        await world.client.submit(saga("limited", steps=1))
+        await asyncio.sleep(1)
+        await world.client.submit(saga("other", steps=1))
+        await world.finished("other", 1)
+        await asyncio.sleep(38)
+        assert not world.participants.count("limited")
+        await world.finished("limited", 2)
 
 
 @virtually

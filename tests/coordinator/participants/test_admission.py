@@ -204,11 +204,9 @@ def test_jitter_shortens_the_backoff(clock):
     assert admission.breaker_open_for_s(PAY) == 0.75
 
 
-async def test_retry_after_opens_the_breaker(admission, clock):
+async def test_retry_after_holds_up_no_other_call(admission):
     enter(admission).release(answer(Result.BAD_ANSWER, retry_after_s=15), 3)
-    assert admission.breaker_open_for_s(PAY) == 15
-    clock.now_s += 15
-    assert len(take_all(admission)) == 1
+    assert len(take_all(admission)) == INITIAL_LIMIT
 
 
 async def test_an_operator_ends_the_backoff(admission):

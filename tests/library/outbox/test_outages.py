@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from itertools import pairwise
 
 import pytest
 
@@ -91,6 +92,26 @@ async def test_an_operator_and_a_limit_of_failures_are_not_held(monkeypatch, tmp
         assert 19 in [payload for _, payload in world.calls]
         await asyncio.sleep(8)
         assert world.producer.states()[-1] == "reversing"
+
+
+@pytest.mark.parametrize(
+    ("reply", "pauses_s"),
+    [
+        (Reply(425, ""), [1, 2, 4, 8, 10, 10]),
+        (Reply(429, "", retry_after_s=20), [20, 20]),
+    ],
+)
+@virtually
+async def test_a_response_sets_the_pace_of_its_message(monkeypatch, tmp_path, reply, pauses_s):
+    world = Relaying(monkeypatch, tmp_path / "db", lambda _: reply)
+    world.producer.add(URL, [1], reverse="http://shop/undo", check_back=URL, failures_max=1)
+    async with world.running():
+        await asyncio.sleep(sum(pauses_s) + len(pauses_s) + 1)
+    late_s = [
+        b - a - pause_s for ((a, _), (b, _)), pause_s in zip(pairwise(world.calls), pauses_s, strict=True)
+    ]
+    assert all(0 <= each < 1.1 for each in late_s), "it is sent at the next poll"
+    assert world.producer.states() == ["waiting"]
 
 
 def test_a_long_url_is_refused_and_a_stored_one_is_routed(producer):

@@ -29,7 +29,7 @@ async def test_only_the_check_back_decides_after_an_unclear_answer(producer, end
     assert outbox.find(producer.connect)[0][5] == "processed"
 
 
-@pytest.mark.parametrize("status", [502, 503, 504])
+@pytest.mark.parametrize("status", [429, 502, 503, 504, 520, 530])
 async def test_an_outage_behind_a_proxy_does_not_count_but_lengthens_the_backoff(
     producer, endpoints, monkeypatch, status: int
 ) -> None:

@@ -111,6 +111,30 @@ async def test_compensations_wait_for_their_own_url(world):
         assert await posts_within(world, 30) < 2 * BACKLOG
 
 
+@pytest.mark.parametrize("attempts", [None, 2])
+@virtually
+async def test_retry_after_delays_only_its_own_call(world, attempts):
+    world.answers[f"{URL}/1"] = [Reply(429, "", retry_after_s=20), Reply(200, "")]
+    world.answers[f"{URL}/2"] = [DOWN, Reply(200, "")]
+    async with running(world, order) as flow:
+        first = asyncio.create_task(seconds_for(flow.run("1", attempts, f"{URL}/1")))
+        assert await seconds_for(flow.run("2", attempts, f"{URL}/2")) < 2
+        assert 20 <= await first < 22
+
+
+@pytest.mark.slow
+@virtually
+async def test_a_long_retry_after_needs_attention_and_an_operator_ends_it(world):
+    world.answers[URL] = [Reply(503, "", retry_after_s=3_600), Reply(200, "")]
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await asyncio.sleep(200)
+        assert "failures in a row" in await world.attention("1")
+        assert len(world.posts) == 1
+        await world.coordinator.retry("1", "ada")
+        assert await seconds_for(flow.result("1")) < 2
+
+
 def test_the_headers_of_a_worker_are_limited():
     with pytest.raises(ValueError, match=r"URL prefix 1 in the headers: its headers: 20001 bytes exceeds"):
         Workflows("shop", headers={"http://pay.example": {"A": "b" * 20_000}})

@@ -1,7 +1,6 @@
 """The circuit breaker of one address or route: it stops calls to a participant that keeps failing.
 
-    closed      calls pass, up to the concurrency limit. Five consecutive failures open the breaker, and so
-                does a single response with `Retry-After`
+    closed      calls pass, up to the concurrency limit. Five consecutive failures open the breaker
     open        no call passes until the backoff has elapsed
     half-open   a single call, the probe, passes. If it succeeds, the breaker closes. If it fails, the
                 breaker opens again with twice the backoff
@@ -137,13 +136,10 @@ class CircuitBreaker:
         self._next_backoff_s = INITIAL_BACKOFF_S
         self._limit.adapt(latency_s, timeout_s)
 
-    def record_failure(self, reason: str, retry_after_s: float = 0.0) -> None:
-        """Record a failed call. `retry_after_s` is the backoff that the participant asked for, if any."""
+    def record_failure(self, reason: str) -> None:
         self._failures += 1
         was_probe = self._limit.value == 1
-        if retry_after_s:
-            self._open(reason, retry_after_s)
-        elif self._failures >= FAILURE_THRESHOLD or was_probe:
+        if self._failures >= FAILURE_THRESHOLD or was_probe:
             self._open(reason, self._next_backoff_s * (1 - self._jitter() / 2))
             self._next_backoff_s = min(2 * self._next_backoff_s, BACKOFF_S_MAX)
 

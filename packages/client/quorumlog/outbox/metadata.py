@@ -39,6 +39,8 @@ class Metadata(NamedTuple):
     """Why an unreadable record cannot be delivered."""
     unanswered: int = 0
     """The number of attempts that the participant did not answer. `failures` does not include them."""
+    ongoing: int = 0
+    """The number of attempts that the participant answered with "in progress". Nor does it include those."""
     cause: str = ""
     reason: str = ""
     attempts: int = 0

@@ -14,8 +14,10 @@ class ResultKind(Enum):
     """The outcome is unknown, and the attempt counts towards `failures_max`."""
     DEFERRED = auto()
     """The outcome is unknown, but the message is not at fault. The attempt does not count."""
+    ONGOING = auto()
+    """The participant is still working on the message. The attempt does not count."""
     UNANSWERED = auto()
-    """The participant did not answer, because of an outage or of this message. The attempt does not count,
+    """The participant was unavailable, because of an outage or of this message. The attempt does not count,
     but it lengthens the backoff, since the next one may crash the participant again."""
 
 
@@ -37,6 +39,8 @@ class AttemptResult(NamedTuple):
     """Whether any other message would also have failed, so none should overtake this one."""
     is_down: bool = False
     """Whether the destination seems to be unavailable, so that the retries of other messages should wait."""
+    retry_after_s: float = 0.0
+    """The delay that the destination requested with `Retry-After`, or 0."""
 
 
 SUCCESS: Final = AttemptResult(ResultKind.SUCCEEDED)

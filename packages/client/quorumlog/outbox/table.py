@@ -180,7 +180,7 @@ def add(
         check_back: The consumer's URL that reports whether it processed the message. Required with `reverse`,
             and not allowed without it.
         failures_max: Failed attempts before a message with `reverse` is given up. Defaults to 10, which take
-            about ten minutes. Timeouts and the statuses 502, 503 and 504 do not count.
+            about ten minutes. Timeouts and the statuses of an outage, such as 429 and 503, do not count.
 
     Raises:
         ValueError: An argument is invalid, the broker's defaults would reject the name or the size, or

@@ -171,7 +171,7 @@ class Services:
         if PROCESS.get().has_crashed or self.faults.strike("network", 0.1):
             reply = Reply(0, "connection refused", was_sent=False)
         elif "participant" in self.faults.down and url.startswith("http://account/"):
-            reply = Reply(self.random.choice([0, 502, 503, 504]), "no upstream")
+            reply = Reply(self.random.choice([0, 429, 502, 503, 504, 521]), "no upstream")
         elif order and order["is_deadly"] and not self.faults.are_over:
             reply = Reply(502, "the upstream has closed the connection")
         else:

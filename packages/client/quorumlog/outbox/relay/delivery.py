@@ -12,10 +12,10 @@ from ..._protocol.headers import merged
 from ..._protocol.redaction import redact, redact_url, secrets_of
 from ..._protocol.signing import Secrets, configured_keys, signature_headers
 from ..._protocol.trace_context import with_trace
+from ..._protocol.unavailability import UNAVAILABLE_STATUSES
 from ...http import HttpClient, Reply
 from ...io import LoopIo
 from ...nodes import error_message
-from ...outages import DOWN_STATUSES
 from ...prefix_headers import Headers, PrefixHeaders
 from ...tracing import resume_trace
 from ..brokers import Brokers
@@ -33,12 +33,10 @@ GRACE_S: Final = 2.0
 VARIABLE: Final = "QUORUMLOG_OUTBOX_HEADERS"
 
 _JSON: Final = {"Content-Type": "application/json"}
-_NO_ANSWER: Final = (0, 502, 503, 504)
-"""No response at all, or the statuses with which a proxy says that it got none."""
 _RESULT_KINDS: Final = {
     "SUCCESS": ResultKind.SUCCEEDED,
     "FAILURE": ResultKind.REFUSED,
-    "ONGOING": ResultKind.DEFERRED,
+    "ONGOING": ResultKind.ONGOING,
 }
 
 logger = logging.getLogger("quorumlog.outbox")
@@ -155,16 +153,24 @@ class HttpCalls(Transport):
             return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
         detail = UNCLEAR_ADVICE if reply.verdict == UNCLEAR else error_message(reply)
-        is_outage, is_down = not reply.was_sent, reply.status in DOWN_STATUSES
+        is_outage, is_down = not reply.was_sent, reply.status in UNAVAILABLE_STATUSES
         if reply.status == 503 and detail.startswith(DATABASE_FAILURE):
             # For a failure during the work, only a second attempt distinguishes an outage from a bad message.
             kind, is_outage = ResultKind.DEFERRED, message.is_new or detail.startswith(DATABASE_OUTAGE)
             is_down = is_outage
-        elif reply.status in _NO_ANSWER and _needs_participant_to_give_up(message, reply):
+        elif is_down and _needs_participant_to_give_up(message, reply):
             kind = ResultKind.UNANSWERED
         text = redact(detail, secrets_of(self._credentials.headers_for(url), [url]))
         reason, is_outage = f"{redact_url(url)}: {status}{text}", is_outage and message.state == WAITING
-        return AttemptResult(kind, reason, reply.was_sent, refusal=text, is_outage=is_outage, is_down=is_down)
+        return AttemptResult(
+            kind,
+            reason,
+            reply.was_sent,
+            refusal=text,
+            is_outage=is_outage,
+            is_down=is_down,
+            retry_after_s=reply.retry_after_s,
+        )
 
 
 def _needs_participant_to_give_up(message: Message, reply: Reply) -> bool:

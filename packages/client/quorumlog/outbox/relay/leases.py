@@ -27,10 +27,12 @@ from .fairness import Candidate
 from .scanner import INTERRUPTED
 
 BACKOFF_S_MAX: Final = 300.0
+ONGOING_BACKOFF_S_MAX: Final = 10.0
+"""The longest pause before asking again about a message in progress: the coordinator's default interval."""
 REMOVE_ROWS: Final = 500
 """Rows to delete per transaction, so that services do not wait long for its locks."""
 
-_NOT_COUNTED: Final = (ResultKind.DEFERRED, ResultKind.UNANSWERED)
+_NOT_COUNTED: Final = (ResultKind.DEFERRED, ResultKind.ONGOING, ResultKind.UNANSWERED)
 
 
 async def check_table(database: Database) -> None:
@@ -161,18 +163,28 @@ def _to_update(message: Message, result: AttemptResult, now: int, keep_s: float)
         return _Update(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000), check_back)
     failures, delay_s = 0, 0.0
     if state == message.state:
-        failures, unanswered = message.failures + (result.kind not in _NOT_COUNTED), 0
-        if result.kind is ResultKind.UNANSWERED:
-            unanswered = message.metadata.unanswered + 1
-            # A consumer has added its own URL, which must not hide the partition from queries.
-            stored = message.check_back.removeprefix(
-                message.check_back_url if message.metadata.partition else ""
-            )
-            check_back = Metadata(unanswered=unanswered).merge_into(stored)
-        delay_s = backoff_s(failures + unanswered, first_s=1, max_s=BACKOFF_S_MAX)
+        failures = message.failures + (result.kind not in _NOT_COUNTED)
+        if result.kind is ResultKind.ONGOING:
+            ongoing = message.metadata.ongoing
+            check_back = _with_metadata(message, Metadata(ongoing=ongoing + 1))
+            delay_s = backoff_s(ongoing, first_s=1, max_s=ONGOING_BACKOFF_S_MAX, jitter=0)
+        else:
+            unanswered = 0
+            if result.kind is ResultKind.UNANSWERED:
+                unanswered = message.metadata.unanswered + 1
+                check_back = _with_metadata(message, Metadata(unanswered=unanswered))
+            delay_s = backoff_s(failures + unanswered, first_s=1, max_s=BACKOFF_S_MAX)
+        delay_s = max(delay_s, result.retry_after_s)
     elif message.state == WAITING:
         check_back = abandon_delivery(message, result).check_back
     return _Update(state, 1, failures, may_have_arrived, reason, now + int(delay_s * 1000), check_back)
+
+
+def _with_metadata(message: Message, changes: Metadata) -> str:
+    """Return the new value of a message's `check_back` column."""
+    # A consumer has added its own URL, which must not hide the partition from queries.
+    added = message.check_back_url if message.metadata.partition else ""
+    return changes.merge_into(message.check_back.removeprefix(added))
 
 
 async def remove_expired(database: Database) -> int:

@@ -59,7 +59,7 @@ class Outages:
 
 
 def _health(result: AttemptResult) -> Health | None:
-    if result.kind in (ResultKind.SUCCEEDED, ResultKind.REFUSED):
+    if result.kind in (ResultKind.SUCCEEDED, ResultKind.REFUSED, ResultKind.ONGOING):
         return Health.UP
     if result.is_down or not result.was_sent:
         return Health.DOWN

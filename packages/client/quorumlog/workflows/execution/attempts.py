@@ -24,7 +24,8 @@ from ..._protocol.refusals import Refusal
 from ...contexts import adopt_context
 from ...databases import InvalidUsage
 from ...errors import Refused, RolledBack, Stopped, UnclearAnswer, find_refusals
-from ...outages import Health, Permit
+from ...http import Reply
+from ...outages import Health, Permit, health_of
 from ...tracing import has_tracer, span
 from ...values import NotStorable
 from ..determinism.mutations import LOST
@@ -124,8 +125,10 @@ class Attempts:
         self._queue: RetryQueue | None = None
         """Where the retries of a `post` wait. Those of a step with a limit of attempts do not."""
         self._permit: Permit | None = None
+        self._retry_after_s = 0.0
+        """The delay that the response to the current attempt of a `post` has requested."""
         self._flag_s = inf
-        """When a step that waits in the queue begins to need attention."""
+        """When a step that waits longer than its backoff begins to need attention."""
         self._is_retry_requested = False
         context = operation.context or Context()
         self.task = start_task(self._run(), context.copy())
@@ -179,8 +182,9 @@ class Attempts:
             self._is_retry_requested = True
             self._backoff.set()
 
-    def record_health(self, url: str, health: Health, timeout_s: float) -> None:
-        """Record what the response to a `post` says about its service."""
+    def record_reply(self, url: str, reply: Reply, timeout_s: float) -> None:
+        """Record what the response to a `post` says about its service, and about the next attempt."""
+        health, self._retry_after_s = health_of(reply.status, reply.verdict), reply.retry_after_s
         queues, has_permit = self.execution.retry_queues, self._permit is not None
         if health is not Health.UP and self._work.retry.attempts is None and not has_permit:
             self._queue = queues.get(url)
@@ -276,7 +280,7 @@ class Attempts:
                 is_last = attempts == limit or self._work.retry.is_final(error)
                 is_retried = not (is_last or self._is_stopped)
                 backoff_s = self._work.retry.backoff_s(self._failures) if is_retried else None
-                self._report(error, began, backoff_s)
+                self._report(error, began, None if backoff_s is None else max(backoff_s, self._retry_after_s))
                 if is_last or not self._is_stopped:
                     attention = self._log_failure(error)
                 if is_last:
@@ -427,9 +431,12 @@ class Attempts:
     async def _back_off(self, backoff_s: float, attention: str) -> None:
         self._release_permit()
         self._backoff, self._is_retry_requested = asyncio.Event(), False
+        longer_s, self._retry_after_s = self._retry_after_s - backoff_s, 0.0
         self.execution.notify_progress()
         try:
             await _wait(self._backoff, backoff_s)
+            if longer_s > 0:
+                await self._wait_longer(self._backoff, attention, longer_s)
             if self._queue is not None and not self._is_retry_requested:
                 await self._wait_in_queue(self._queue, self._backoff, attention)
             if len(self._overdue) >= OVERDUE_MAX:
@@ -438,7 +445,7 @@ class Attempts:
             self._backoff = None
 
     async def _wait_in_queue(self, queue: RetryQueue, woken: asyncio.Event, attention: str) -> None:
-        """Wait for a permit or an operator. Flag the workflow when further failures would have done so."""
+        """Wait for a permit or an operator."""
 
         def start(permit: Permit) -> None:
             self._permit = permit
@@ -446,20 +453,25 @@ class Attempts:
 
         queue.join(start, self._failures)
         try:
-            if self._failures < self.execution.attempts_max and not woken.is_set():
-                now_s = self.execution.loop.time()
-                retries = range(self._failures, self.execution.attempts_max - 1)[:RETRIES_COUNTED_MAX]
-                self._flag_s = min(self._flag_s, now_s + sum(map(self._work.retry.backoff_s, retries)))
-                if not await _wait(woken, self._flag_s - now_s):
-                    self.execution.flag_failing(self, attention)
-            await woken.wait()
+            await self._wait_longer(woken, attention)
         finally:
             queue.leave(start)
+
+    async def _wait_longer(self, woken: asyncio.Event, attention: str, timeout_s: float = inf) -> None:
+        """Wait beyond the backoff. Flag the workflow when further failures would have done so."""
+        now_s = self.execution.loop.time
+        until_s = now_s() + timeout_s
+        if self._failures < self.execution.attempts_max and not woken.is_set():
+            retries = range(self._failures, self.execution.attempts_max - 1)[:RETRIES_COUNTED_MAX]
+            self._flag_s = min(self._flag_s, now_s() + sum(map(self._work.retry.backoff_s, retries)))
+            if self._flag_s < until_s and not await _wait(woken, self._flag_s - now_s()):
+                self.execution.flag_failing(self, attention)
+        await _wait(woken, until_s - now_s())
 
 
 async def _wait(event: asyncio.Event, timeout_s: float) -> bool:
     with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(None if timeout_s == inf else timeout_s):
             await event.wait()
     return event.is_set()
 

@@ -20,7 +20,6 @@ from ...databases import Source, use
 from ...errors import Refused, UnclearAnswer
 from ...http import NO_ANSWER_IN_TIME
 from ...nodes import error_message, parse_body
-from ...outages import health_of
 from ...values import (
     UNKNOWN,
     InvalidValue,
@@ -179,7 +178,7 @@ class Step(NamedTuple):
             reply = await self.execution.environment.post(url, params, content, timeout_s, headers)
             result = reply.verdict
             if isinstance(attempts := CALLER.get(), Attempts):
-                attempts.record_health(url, health_of(reply.status, result), timeout_s)
+                attempts.record_reply(url, reply, timeout_s)
             if result == UNCLEAR:
                 raise UnclearAnswer(f"{redact_url(url)}: {reply.status}: {UNCLEAR_ADVICE}")
             if result != "SUCCESS":
