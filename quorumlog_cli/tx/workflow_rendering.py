@@ -158,7 +158,7 @@ def _row(step: Json, now: datetime) -> Sequence[str]:
     return (
         _step_id(step["id"], step["op"]),
         _cell(name + (f" ({step['child']})" if step["child"] else "")),
-        printable(step["state"]) + " by hand" * step.get("by_hand", False) + ", undone" * step["undone"],
+        printable(step["state"]) + " by hand" * step["by_hand"] + ", undone" * step["undone"],
         clock(started, now) if started else "",
         duration((ended - started).total_seconds()) if started and ended else "",
         str(step["attempts"] or ""),

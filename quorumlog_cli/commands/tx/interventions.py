@@ -186,7 +186,7 @@ class InterventionRun:
 
     def _result(self, transaction: Json) -> str:
         """Say what has happened to a transaction, in words that many share."""
-        if self._intervention is RETRY and not transaction.get("is_retried", True):
+        if self._intervention is RETRY and not transaction["is_retried"]:
             return "left alone: none of its calls is in backoff"
         if self._intervention is ROLLBACK and rendering.has_ended(transaction):
             return rendering.shown_status(transaction)

@@ -401,9 +401,9 @@ class FakeCoordinator:
                 "next_attempt": None,
                 "finished": at(12),
             }
-        if gid in self.transactions and self.ack:
-            return _json(self.transactions[gid] | {"ack": self.ack})
-        return self._answer(gid)
+        more = {"is_retried": True} if request.match_info["change"] == "retry" else {}
+        more |= {"ack": self.ack} if self.ack else {}
+        return _json(self.transactions[gid] | more) if gid in self.transactions else self._answer(gid)
 
     async def _schedules(self, request: web.Request) -> web.Response:
         name, change = request.match_info.get("name", ""), request.match_info.get("change")
