@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import sqlite3
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 import raft
 from coordinator import cron
 from kvstore.client import Client, RequestRefused
+from quorumlog import answer_call, create_table
 from quorumlog_cli.main import main
 from tests.compatibility import DATA
 from tests.compatibility.archives import like
@@ -49,7 +52,7 @@ from tests.compatibility.scenarios import (
 from tests.compatibility.scenarios.services import run_service
 from tests.support.cluster.cluster import wait_until
 from tests.support.coordinator.over_grpc import Recorder
-from tests.support.releases import PREVIOUS, RELEASES, Release
+from tests.support.releases import PREVIOUS, RELEASES, Release, since
 from tests.support.users import APP
 
 
@@ -125,7 +128,7 @@ async def verify_keys(nodes: Nodes, expected: dict) -> None:
 async def test_transactions_end(release: Release, tmp_path: Path) -> None:
     expected = TRANSACTIONS.unpack(release, tmp_path)
     with Nodes(tmp_path, has_coordinator=True) as nodes:
-        async with transactions.participant({}) as calls:
+        async with transactions.participant({}, queries := {}) as calls:
             await nodes.serve()
             assert like(await transactions.finished(nodes), expected["finished"]) == expected["finished"]
             await transactions.dtm(nodes, "submit", gid="tcc-open", trans_type="tcc")
@@ -137,6 +140,12 @@ async def test_transactions_end(release: Release, tmp_path: Path) -> None:
         async with Client(nodes.endpoints) as client:
             await client.lease_revoke(expected["lease"])
         assert await nodes.ctl("get", "leased") == ""
+
+    # An old block may rely on a try without a barrier. Barriers recognize it if it has a digest.
+    needs_try = release in since("0.14.0") or release not in since("0.7.0")
+    create_table(connect := partial(sqlite3.connect, tmp_path / "participant.db"))
+    status, *_ = answer_call(connect, lambda cursor, payload: None, queries["/confirm"], b"3")
+    assert status == (409 if needs_try else 200)
 
 
 @pytest.mark.slow

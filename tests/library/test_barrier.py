@@ -127,7 +127,7 @@ def test_a_block_from_before_the_upgrade_needs_no_try_unless_it_asks_for_one(ban
     assert confirm(bank, **old, gid="old") == "confirmed"
     assert confirm(bank, **old, gid="asks", require_try="1") == "lost branch"
     assert confirm(bank, **old, quorumlog_needs_try="1") == "lost branch"
-    assert confirm(bank, **old) == "lost branch", "a member of the previous release may make the retry"
+    assert confirm(bank, **old) == "lost branch", "the recorded loss stands"
     assert confirm(bank, **old, quorumlog_needs_try="1", require_try="0") == "confirmed"
 
 

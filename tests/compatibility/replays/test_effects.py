@@ -51,10 +51,6 @@ SINCE_0_6 = (
     Difference(r"(?!suspension).*_midnight\.go", "NeedsAttention", "A task got the result for another day."),
     Difference(r".*_earlier_round\.go", "NeedsAttention, do child", "The second round skipped its child."),
 )
-IN_NEW_JOURNALS = (
-    Difference(r"suspension\.\w+_pooled_client\.cancel", "RolledBack", "Plain objects tell steps apart."),
-    Difference(r"suspension\.\w+_pooled_client\.go", 'returns ["a", "b"]', "Plain objects tell steps apart."),
-)
 DIFFERENCES = {
     "0.4.0": (
         UNDONE_ONCE,
@@ -107,4 +103,4 @@ async def test_the_previous_library_has_the_same_effects_on_a_current_member(tmp
         await member.serve()
         old = await effects(member.url, tmp_path / "old", library=library)
         assert old["restart.plain_steps.cancel"] == "RolledBack, do 9.90, do row, undo 9.90, undo row"
-        assert await effects(member.url, tmp_path / "new") == changed(old, IN_NEW_JOURNALS)
+        assert await effects(member.url, tmp_path / "new") == old

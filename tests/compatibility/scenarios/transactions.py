@@ -43,12 +43,17 @@ async def create(directory: Path) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def participant(statuses: dict[str, int]) -> AsyncIterator[list[str]]:
-    """Serve all paths, with status 200 unless `statuses` has another. Yield each call as "PATH BODY"."""
+async def participant(
+    statuses: dict[str, int], queries: dict[str, dict[str, str]] | None = None
+) -> AsyncIterator[list[str]]:
+    """Serve all paths, with status 200 unless `statuses` has another. Yield each call as "PATH BODY", and put
+    the last query of each path into `queries`."""
     calls = []
 
     async def answer(request: web.BaseRequest) -> web.Response:
         calls.append(f"{request.path} {await request.text()}")
+        if queries is not None:
+            queries[request.path] = dict(request.query)
         return web.Response(status=statuses.get(request.path, 200))
 
     async with RawTestServer(answer, port=PARTICIPANT_PORT):

@@ -125,25 +125,26 @@ async def test_open_sagas_and_blocks_end_well(tmp_path: Path, monkeypatch: pytes
                 await wait_until(has_ended, f"{gid} has ended", poll_s=0.2)
                 return till.effects(gid)
 
-            # Its try has no barrier, which the previous release allowed by default.
+            async def check_needs_try(gid: str) -> None:
+                async with block(gid) as tries:
+                    await tries.call(till.plain, till.book)
+                await till.wait_for_attempts(gid)
+                assert till.effects(gid) == []
+
             tries = await undecided.enter_async_context(block("undecided"))
-            await tries.call(till.plain, till.book)
+            await tries.call(till.plain, f"{till.book}?require_try=0")
             held = await begin("old")
             await till.wait_for_attempts(*held)
 
             await till.roll("new")
             held += await begin("new")
             await till.wait_for_attempts(*held)
-            async with block("old-library") as tries:
-                await tries.call(till.plain, till.book)
-            assert await ends_with("old-library") == ["confirm"]
+            await check_needs_try("old-library")
 
             await till.deploy("new")
             await till.roll("old")
             await till.wait_for_attempts(*held)
-            async with block("old-members") as tries:
-                await tries.call(till.plain, till.book)
-            assert await ends_with("old-members") == ["confirm"]
+            await check_needs_try("old-members")
             await send_timestamps(till, client)
             assert await ends_with("message") == ["action"]
 
@@ -154,10 +155,7 @@ async def test_open_sagas_and_blocks_end_well(tmp_path: Path, monkeypatch: pytes
             for release in ("old", "new"):
                 assert await ends_with(f"{release}-saga") == ["compensate"]
                 assert await ends_with(f"{release}-block") == ["try", "confirm"]
-            async with block("without-try") as tries:
-                await tries.call(till.plain, till.book)
-            await till.wait_for_attempts("without-try")
-            assert till.effects("without-try") == []
+            await check_needs_try("all-new")
 
         calls = set(till.query("SELECT * FROM call"))
         assert len(calls) == len({call[:3] for call in calls}), "each call has one webhook-id"
