@@ -70,7 +70,10 @@ def test_everything_recorded_is_tested() -> None:
     assert {path.name for path in DATA.iterdir()} == {release.version for release in RELEASES}
 
 
-@pytest.mark.parametrize(("scenario", "release"), recordings(*(each for each in SCENARIOS if each.create)))
+WITH_A_LOG = [each for each in SCENARIOS if each.create and each is not ROWS]
+
+
+@pytest.mark.parametrize(("scenario", "release"), recordings(*WITH_A_LOG))
 def test_the_log_is_valid(scenario: Scenario, release: Release, tmp_path: Path) -> None:
     scenario.unpack(release, tmp_path)
     assert main(["wal", "verify", str(tmp_path / "n1")]) == 0
