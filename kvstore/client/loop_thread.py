@@ -9,6 +9,8 @@ from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
+from quorumlog.loops import start_loop
+
 try:
     from uvloop import new_event_loop as _new_fast_loop
 except ImportError:
@@ -20,17 +22,16 @@ class Closed(RuntimeError):
         super().__init__("the client is closed")
 
 
-def _new_loop(*, is_greenlet: bool) -> asyncio.AbstractEventLoop:
-    """Create this thread's event loop. Use uvloop if installed and safe: it saves a third of a call's CPU.
+def _new_loop() -> asyncio.AbstractEventLoop:
+    """Create the thread's event loop. Use uvloop if installed and safe: it saves a third of a call's CPU.
 
-    Under gevent, a thread is a greenlet, and uvloop would block all other greenlets. If a standard stream is
-    closed, the loop would reuse its descriptor, and libuv aborts the process rather than close it.
+    If a standard stream is closed, the loop would reuse its descriptor, and libuv aborts the process rather
+    than close it.
     """
-    if not is_greenlet:
-        with suppress(OSError):
-            for standard_stream in range(3):
-                os.fstat(standard_stream)
-            return _new_fast_loop()
+    with suppress(OSError):
+        for standard_stream in range(3):
+            os.fstat(standard_stream)
+        return _new_fast_loop()
     return asyncio.new_event_loop()
 
 
@@ -46,17 +47,15 @@ class LoopThread:
         self._lock = threading.RLock()
         """Prevents submitting work after the event loop stops, when it would never complete."""
         self._is_interpreter_exiting = False
-        self._thread = threading.Thread(
-            target=self._main, args=(threading.get_native_id(),), name="quorumlog client", daemon=True
+        self._stop_requested = asyncio.Event()
+        self._loop, self._thread = start_loop(
+            "quorumlog client", self._main, new_loop=_new_loop, halts_on_fork=True
         )
-        self._thread.start()
         self._started.result()
 
-    def _main(self, starter_id: int) -> None:
-        is_greenlet = threading.get_native_id() == starter_id
+    async def _main(self) -> None:
         try:
-            with asyncio.Runner(loop_factory=lambda: _new_loop(is_greenlet=is_greenlet)) as runner:
-                runner.run(self._serve())
+            await self._serve()
         except Exception as error:
             if self._started.done():
                 raise
@@ -64,8 +63,6 @@ class LoopThread:
 
     async def _serve(self) -> None:
         async with self._client:
-            self._loop = asyncio.get_running_loop()
-            self._stop_requested = asyncio.Event()
             self._started.set_result(None)
             await self._stop_requested.wait()
             await asyncio.sleep(0)  # let work submitted by other threads become tasks

@@ -1,14 +1,13 @@
-"""Keeps sockets and locks out of forked children, such as the workers of a ProcessPoolExecutor.
+"""Keeps sockets and files out of forked children, such as the workers of a ProcessPoolExecutor.
 
 O_CLOEXEC does not cover a child that forks without exec. If it outlived its parent, it would keep the
 parent's ports bound and its connections open: the parent could not restart, and peers would not see it die.
 """
 
 import os
-import threading
 from contextlib import suppress
 from typing import Protocol
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 
 class Socket(Protocol):
@@ -23,7 +22,6 @@ _sockets: WeakKeyDictionary[object, Socket] = WeakKeyDictionary()
 descriptor was closed and reused: on macOS, all TCP sockets have the same device and inode."""
 _files: dict[int, tuple[int, int]] = {}
 """The device and inode of each registered descriptor. They reveal whether its number was reused."""
-_locks: WeakSet[ForkSafeLock] = WeakSet()
 
 
 def close_socket_on_fork(socket: Socket, *, owner: object) -> None:
@@ -42,28 +40,12 @@ def forget(descriptor: int) -> None:
     _files.pop(descriptor, None)
 
 
-class ForkSafeLock:
-    """A lock that is reset in a forked child, where the thread that held it no longer exists."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        _locks.add(self)
-
-    def __enter__(self) -> None:
-        self._lock.acquire()
-
-    def __exit__(self, *_: object) -> None:
-        self._lock.release()
-
-
 def _identity(descriptor: int) -> tuple[int, int]:
     status = os.fstat(descriptor)
     return status.st_dev, status.st_ino
 
 
 def _after_fork() -> None:
-    for lock in _locks:
-        lock._lock = threading.Lock()
     for socket in _sockets.values():
         if socket.fileno() >= 0:
             _close(socket.fileno())

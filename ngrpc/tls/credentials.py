@@ -64,7 +64,7 @@ class _Files(NamedTuple):
             return (error.filename,)
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in stats)
 
-    def new_context(self, kind: type[ssl.SSLContext] = ssl.SSLContext) -> ssl.SSLContext:
+    def new_context(self, kind: type[ssl.SSLContext]) -> ssl.SSLContext:
         if self.is_server:
             return kind(ssl.PROTOCOL_TLS_SERVER)
         return client_context(trusts_system=not self.authorities, kind=kind)
@@ -109,7 +109,9 @@ class _ReloadingContext(ssl.SSLContext):
     @classmethod
     def of(cls, files: _Files) -> _ReloadingContext:
         stamp = files.stamp()
-        context = cast("_ReloadingContext", files.new_context(cls))
+        # gevent may have replaced `ssl.SSLContext` since our import, which breaks the old class's setters.
+        kind = type(cls.__name__, (cls, ssl.SSLContext), {})
+        context = cast("_ReloadingContext", files.new_context(kind))
         context._pem = files.load_into(context)
         context._files, context._stamp = files, stamp
         return context
@@ -141,7 +143,7 @@ class _ReloadingContext(ssl.SSLContext):
             if stamp == self._stamp:
                 return
             self._stamp = stamp
-            fresh = self._files.new_context()
+            fresh = self._files.new_context(ssl.SSLContext)
             self._pem = self._files.load_into(fresh)
             fresh.set_alpn_protocols(self._protocols)
             self._newest = fresh

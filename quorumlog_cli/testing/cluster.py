@@ -25,6 +25,7 @@ from typing import Any, Final, Self
 
 from kvstore.client import Client, SyncClient
 from kvstore.client.arguments import to_bytes
+from quorumlog.loops import start_loop
 from quorumlog_cli.cluster import disk, faults
 from quorumlog_cli.cluster.disk import scratch_directory
 from quorumlog_cli.cluster.node import ClusterError, Node, State
@@ -172,17 +173,12 @@ class LocalCluster:
     def _start_thread(self) -> Future[None]:
         if self._thread is not None:
             raise ClusterError("a LocalCluster can be started only once")
-        self._loop = asyncio.SelectorEventLoop()
         self._closing = asyncio.Event()
         self._resources = AsyncExitStack()
         self._participant_links = ParticipantLinks(self._resources, lambda: self._interceptor)
-
-        def main() -> None:
-            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-                runner.run(self._serve())
-
-        self._thread = threading.Thread(target=main, name="quorumlog cluster", daemon=True)
-        self._thread.start()
+        self._loop, self._thread = start_loop(
+            "quorumlog cluster", self._serve, new_loop=asyncio.SelectorEventLoop, halts_on_fork=True
+        )
         self._is_running = True
         self._started = asyncio.run_coroutine_threadsafe(self._start(), self._loop)
         return self._started

@@ -44,7 +44,7 @@ BUSY_CLIENT = """
 from kvstore.client import SyncClient
 
 client = SyncClient("127.0.0.1:1")  # it never connects
-with client._lock:  # as if another thread were beginning a call
+with client._lock.get():  # as if another thread were beginning a call
     in_child(lambda: client.close() is None)
 """
 

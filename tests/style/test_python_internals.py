@@ -11,7 +11,7 @@ LIBRARY = "packages/client/quorumlog/"
 FILES = {
     # asyncio's private names
     "deploy_check/dry_run.py": "abandons a task in the middle, and runs its loop in another thread",
-    "loops.py": "hides the running loop from other greenlets",
+    "gevent_loops.py": "hides the running loop and its task from other greenlets",
     "testing/io_loop.py": "takes over the test's running loop, with its selector and its timers",
     "testing/virtual_loop.py": "replaces the selector and the clock of an event loop",
     "workflows/introspection/tasks.py": "finds what a task awaits, also in bytecode",

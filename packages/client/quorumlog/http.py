@@ -272,7 +272,7 @@ class HttpClient:
         untried = [server.address] if server.address else [*addresses]
         tls = None
         if server.scheme == "https":
-            tls = _default_tls_context() if self._tls is None else self._tls.context()
+            tls = _default_tls_context(ssl.SSLContext) if self._tls is None else self._tls.context()
         while True:
             until = min(deadline.at, self._io.now() + CONNECT_TIMEOUT_S)
             try:
@@ -289,8 +289,9 @@ class HttpClient:
 
 
 @cache
-def _default_tls_context() -> ssl.SSLContext:
-    return client_context(trusts_system=True)
+def _default_tls_context(kind: type[ssl.SSLContext]) -> ssl.SSLContext:
+    """Return the context of class `kind`, which gevent may replace at any time."""
+    return client_context(trusts_system=True, kind=kind)
 
 
 def split_url(url: str) -> SplitResult:

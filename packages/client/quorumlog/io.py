@@ -7,6 +7,7 @@ coroutines never suspend, and `run` can drive them without an event loop.
 import asyncio
 import inspect
 import os
+import queue
 import socket
 import ssl
 import time
@@ -15,7 +16,6 @@ from concurrent.futures import Executor, Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
-from queue import SimpleQueue
 from threading import Thread
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
@@ -221,7 +221,7 @@ class DaemonThread(Executor):
     """A single-thread executor. Unlike ThreadPoolExecutor, it lets the program exit while a call hangs."""
 
     def __init__(self, name: str) -> None:
-        self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
         Thread(target=self._work, daemon=True, name=name).start()
 
     def submit[Result](self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Future[Result]:

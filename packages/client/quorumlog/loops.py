@@ -1,73 +1,82 @@
-"""Runs an event loop in a background thread, for programs without asyncio. The only module aware of gevent.
+"""Runs an event loop in a background thread, for programs without asyncio.
 
-gevent's monkey-patching turns threads into greenlets on one OS thread, and asyncio records the running loop
-per OS thread. Every greenlet would thus appear to run inside our loop, and Django would reject all queries. A
-real thread does not help, since the service's pooled connections belong to gevent's hub and fail in other
-threads. Instead, the loop stays a greenlet and is marked as running only while that greenlet runs.
+All blocking clients, workers and relays start their loops here, so that they work under gevent, and beside
+each other. gevent may patch the process after these modules were imported, as with `gunicorn --preload`. So
+their code looks up what gevent replaces when it needs it: `queue.SimpleQueue()`, not `from queue import ...`.
 """
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
-from importlib import import_module
-from threading import Thread
-from typing import Any, Final
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack, closing
+from functools import partial
+from typing import Final
 
 CANCEL_ROUNDS_MAX: Final = 5
 CANCEL_ROUND_S: Final = 0.2
 """A stopped loop cancels its tasks repeatedly, since their cleanup may hang or start further tasks."""
 
+type Loop = asyncio.AbstractEventLoop
 
-def start_loop(name: str) -> tuple[asyncio.AbstractEventLoop, Thread]:
-    """Start an event loop in a daemon thread. When it is stopped, it cancels its tasks and closes."""
+
+def start_loop(
+    name: str,
+    main: Callable[[], Awaitable[None]] | None = None,
+    *,
+    new_loop: Callable[[], Loop] | None = None,
+    halts_on_fork: bool = False,
+) -> tuple[Loop, threading.Thread]:
+    """Start an event loop in a daemon thread. It runs until `main` returns, or without `main` until it is
+    stopped. Then it cancels its tasks and closes.
+
+    `new_loop` creates it, unless threads are greenlets, which a loop such as uvloop would all block.
+
+    Unlike a thread, a greenlet goes on in a forked child. A caller that starts a new loop there sets
+    `halts_on_fork`, or the old one would read from the parent's sockets, and repeat the parent's work.
+    """
+    started: Future[Loop] = Future()
+    starter_id = threading.get_native_id()
+
+    def open_native_loop() -> AbstractContextManager[Loop]:
+        is_greenlet = threading.get_native_id() == starter_id  # of a library other than gevent
+        return closing(new_loop() if new_loop and not is_greenlet else asyncio.new_event_loop())
+
+    open_loop: Callable[[], AbstractContextManager[Loop]] = open_native_loop
     monkey = sys.modules.get("gevent.monkey")
-    is_greenlet = monkey is not None and monkey.is_module_patched("threading")
-    if is_greenlet:  # any other selector, or uvloop, would block all greenlets
-        selector = import_module("gevent.selectors").GeventSelector()
-        loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop(selector)
-    else:
-        loop = asyncio.new_event_loop()
+    if monkey is not None and monkey.is_module_patched("threading"):
+        from .gevent_loops import open_gevent_loop
+
+        open_loop = partial(open_gevent_loop, halts_on_fork=halts_on_fork)
 
     def run() -> None:
-        with closing(loop), _hidden_from_other_greenlets(loop) if is_greenlet else nullcontext():
-            loop.run_forever()
-            _cancel_tasks(loop)
+        with ExitStack() as stack:
+            try:
+                loop = stack.enter_context(open_loop())
+            except Exception as error:  # such as a lack of file descriptors
+                started.set_exception(error)
+                return
+            started.set_result(loop)
+            try:
+                if main is None:
+                    loop.run_forever()
+                else:
+                    loop.run_until_complete(main())
+            finally:
+                _clean_up(loop)
 
-    thread = Thread(target=run, daemon=True, name=name)
+    thread = threading.Thread(target=run, daemon=True, name=name)
     thread.start()
-    return loop, thread
+    return started.result(), thread
 
 
-def _cancel_tasks(loop: asyncio.AbstractEventLoop) -> None:
+def _clean_up(loop: Loop) -> None:
+    """Cancel a stopped loop's tasks, and close its asynchronous generators."""
     for _ in range(CANCEL_ROUNDS_MAX):
         if tasks := asyncio.all_tasks(loop):
             for task in tasks:
                 task.cancel()
             loop.run_until_complete(asyncio.wait(tasks, timeout=CANCEL_ROUND_S))
-
-
-@contextmanager
-def _hidden_from_other_greenlets(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Unset the running loop whenever its greenlet yields to gevent's hub, until that greenlet resumes."""
-    greenlet, hub = import_module("greenlet"), import_module("gevent").get_hub()
-    suspended = None
-
-    def trace(event: str, switch: tuple[Any, Any]) -> None:
-        nonlocal suspended
-        if previous is not None:
-            previous(event, switch)
-        origin, target = switch
-        if target is hub and asyncio._get_running_loop() is loop:
-            suspended = origin
-            asyncio._set_running_loop(None)
-        elif target is suspended:
-            suspended = None
-            asyncio._set_running_loop(loop)
-
-    previous: Callable[[str, tuple[Any, Any]], None] | None = greenlet.settrace(trace)
-    try:
-        yield
-    finally:
-        if greenlet.gettrace() is trace:  # a tracer installed later chains to this one, so leave both
-            greenlet.settrace(previous)
+    closing_generators = loop.create_task(loop.shutdown_asyncgens())
+    loop.run_until_complete(asyncio.wait([closing_generators], timeout=CANCEL_ROUND_S))

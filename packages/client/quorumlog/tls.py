@@ -14,14 +14,14 @@ _REJECTION: Final = re.compile(r"ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA|DECRYPT_ERR
 _NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 
-def client_context(*, trusts_system: bool, kind: type[ssl.SSLContext] = ssl.SSLContext) -> ssl.SSLContext:
+def client_context(*, trusts_system: bool, kind: type[ssl.SSLContext] | None = None) -> ssl.SSLContext:
     """Return a new TLS context of class `kind` for a client. Every connection uses one, so all accept the
     same certificates. With `trusts_system`, it has the system's CAs, or those of SSL_CERT_FILE.
 
     `ssl.create_default_context` would reject a CA without the extension keyUsage, such as one from
     `openssl req -x509`.
     """
-    context = kind(ssl.PROTOCOL_TLS_CLIENT)
+    context = (kind or ssl.SSLContext)(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
     if trusts_system:
         context.load_default_certs()
@@ -58,7 +58,7 @@ class ClientTls:
     def _load(self) -> ssl.SSLContext:
         stamps = tuple(map(_stamp, filter(None, self._paths)))
         system = ssl.get_default_verify_paths() if self._trusts_system else None
-        return _context(*self._paths, system, stamps)
+        return _context(*self._paths, system, stamps, ssl.SSLContext)
 
 
 def _stamp(path: str) -> tuple[int, int, int]:
@@ -75,9 +75,10 @@ def _stamp(path: str) -> tuple[int, int, int]:
 
 @lru_cache(maxsize=16)
 def _context(
-    cacert: str, cert: str, key: str, system: ssl.DefaultVerifyPaths | None, stamps: object
+    cacert: str, cert: str, key: str, system: ssl.DefaultVerifyPaths | None, stamps: object, kind: object
 ) -> ssl.SSLContext:
-    """Build an SSL context from the files. `stamps` is only part of the cache key.
+    """Build an SSL context from the files. `stamps` and `kind` are only part of the cache key: a context
+    from before gevent replaced its class cannot wrap a socket afterwards.
 
     The result is cached because loading takes milliseconds, and each XA branch creates a client.
     """

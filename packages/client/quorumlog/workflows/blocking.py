@@ -11,13 +11,13 @@ import asyncio
 import atexit
 import inspect
 import logging
+import queue
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial, wraps
-from queue import SimpleQueue
-from threading import Lock, RLock, Thread, current_thread
+from threading import Thread, current_thread
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -33,6 +33,7 @@ from typing import (
 from ..acks import Ack
 from ..databases import InvalidUsage
 from ..databases.scopes import close_connections, current_application
+from ..process_lock import ProcessLock
 from .introspection.reloaders import until_reloader_runs
 from .options import FOREVER, Retry
 from .run import STEP_IN_STEP, Run
@@ -403,7 +404,7 @@ class SyncWorkflows:
         self._flows = Workflows(*args, **kwargs)
         """Holds the registered functions. It is never started: each process runs a copy."""
         self._opened: Workflows | None = None
-        self._lock, self._close_lock = Lock(), RLock()
+        self._lock, self._close_lock = ProcessLock(), ProcessLock()
         self._is_closing = self._is_in_reloader = False
         self._reloader_watch: Future[None] | None = None
         self.applications = Applications()
@@ -411,7 +412,7 @@ class SyncWorkflows:
         background.after_fork(self._reset)
 
     def _reset(self) -> None:
-        self._opened, self._lock, self._close_lock, self._is_closing = None, Lock(), RLock(), False
+        self._opened, self._is_closing = None, False
         self._reloader_watch, self.applications = None, Applications()
 
     if TYPE_CHECKING:
@@ -458,7 +459,7 @@ class SyncWorkflows:
 
         Use this as the main function of a dedicated worker process. Call it in the main thread.
         """
-        signals: SimpleQueue[None] = SimpleQueue()  # unlike an Event, it is safe in a signal handler
+        signals: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal handler, unlike an Event
         with self, on_stop_signal(lambda: signals.put(None)):
             signals.get()
 
@@ -470,7 +471,7 @@ class SyncWorkflows:
         """
         background.check_no_loop()
         self.applications.note()
-        with self._lock:
+        with self._lock.get():
             if self._opened is None:
                 opened, context = self._flows.clone(THREADS_MAX), context or Context()
                 if context.run(current_application) is None:
@@ -496,7 +497,7 @@ class SyncWorkflows:
 
         Running steps have `grace_s` to finish. Repeated calls have no effect.
         """
-        with self._close_lock:
+        with self._close_lock.get():
             if self._opened is None or self._is_closing:  # a signal handler may re-enter this method
                 return
             self._is_closing = True

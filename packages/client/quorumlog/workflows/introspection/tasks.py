@@ -18,7 +18,6 @@ from contextvars import Context
 from functools import lru_cache
 from itertools import dropwhile, islice, pairwise
 from operator import attrgetter, is_, methodcaller
-from threading import get_ident
 from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType
 from typing import Any, Final
@@ -136,9 +135,9 @@ def has_cleanup_within(task: asyncio.Task[Any], function: Callable[..., Any]) ->
 
 def blocked_threads(wait: Callable[..., Any]) -> Threads:
     """Return the frames of each thread blocked in the method `wait`, keyed by the object it waits on."""
-    threads, others = {}, sys._current_frames()
-    del others[get_ident()]  # this frame would refer to itself, and keep its callers' variables in memory
-    for innermost in others.values():
+    threads = {}
+    # With its own frame in a variable, this function would keep its callers' variables in memory.
+    for innermost in [each for each in sys._current_frames().values() if each is not sys._getframe()]:
         frame: FrameType | None = innermost
         while frame is not None and frame.f_code is not wait.__code__:
             frame = frame.f_back

@@ -5,11 +5,11 @@ import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import nullcontext
-from threading import Lock
 from typing import Any, Final
 from weakref import WeakMethod
 
 from ...loops import start_loop
+from ...process_lock import ProcessLock
 from .completion_order import CLOCK
 from .environment import bind_to_current_step
 from .workflow_threads import current_channel
@@ -39,17 +39,17 @@ class _Loop:
     """The event loop of all blocking workers in this process. Its thread lives as long as the process."""
 
     def __init__(self) -> None:
+        self._lock = ProcessLock()
         self._reset()
         after_fork(self._reset)
 
     def _reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._lock = Lock()
 
     def get(self) -> asyncio.AbstractEventLoop:
-        with self._lock:
+        with self._lock.get():
             if self._loop is None:
-                self._loop, _ = start_loop("workflows")
+                self._loop, _ = start_loop("workflows", halts_on_fork=True)
             return self._loop
 
 

@@ -7,14 +7,14 @@ waiting step gives up its slot.
 
 import asyncio
 import inspect
+import queue
+import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
-from queue import Empty, SimpleQueue
-from threading import Lock, Thread, local
 from typing import Any, Final
 
 from ..._protocol.signing import Keys
@@ -84,7 +84,7 @@ class StepThreads:
     def __init__(self) -> None:
         self._slots = asyncio.Semaphore(CONCURRENT_STEPS_MAX)
         self._is_closed = False
-        self._idle: list[SimpleQueue[Callable[[], None]]] = []
+        self._idle: list[queue.SimpleQueue[_Job]] = []
         """The queues of idle threads. Threads are reused because Django, for example, keeps a connection per
         thread."""
 
@@ -125,8 +125,8 @@ class StepThreads:
         outcome.set_running_or_notify_cancel()
         context = copy_context()
 
-        def run() -> None:
-            _THREAD.step = step
+        def run(thread: _StepThread) -> None:
+            thread.step = step
             try:
                 outcome.set_result(context.run(_call, function))
             except BaseException as error:
@@ -138,20 +138,33 @@ class StepThreads:
         try:
             jobs = self._idle.pop()
         except IndexError:
-            jobs = SimpleQueue()
+            jobs = queue.SimpleQueue()
             # The program may exit while steps are running. The next worker retries them.
-            Thread(target=self._run_thread, args=[jobs], daemon=True, name="step").start()
+            _StepThread(jobs, self._idle).start()
         jobs.put(run)
         return outcome
 
-    def _run_thread(self, jobs: SimpleQueue[Callable[[], None]]) -> None:
+
+type _Job = Callable[[_StepThread], None]
+
+
+class _StepThread(threading.Thread):
+    """A thread that runs the jobs in its queue. Between jobs, that queue is in the list `idle`."""
+
+    def __init__(self, jobs: queue.SimpleQueue[_Job], idle: list[queue.SimpleQueue[_Job]]) -> None:
+        super().__init__(daemon=True, name="step")
+        self._jobs, self._idle = jobs, idle
+        self.step: _Step | None = None
+        """The current step. All greenlets would share a `threading.local` from before gevent's patch."""
+
+    def run(self) -> None:
         while True:
             try:
-                jobs.get(timeout=IDLE_TIMEOUT_S)()
-                self._idle.append(jobs)
-            except Empty:
+                self._jobs.get(timeout=IDLE_TIMEOUT_S)(self)
+                self._idle.append(self._jobs)
+            except queue.Empty:
                 try:
-                    self._idle.remove(jobs)
+                    self._idle.remove(self._jobs)
                 except ValueError:  # a caller has just taken this thread
                     continue
                 close_connections()
@@ -195,20 +208,14 @@ class _Step:
             future.cancel()
 
 
-class _ThreadState(local):
-    step: _Step | None = None
-
-
-_THREAD: Final = _ThreadState()
-
-
 def bind_to_current_step[Result](future: Future[Result]) -> Future[Result]:
     """Return `future`, and tie it to the step that runs in this thread, if any.
 
     The step gives up its slot, and cancelling the step cancels the future.
     """
-    if _THREAD.step is not None:
-        _THREAD.step.track_wait(future)
+    thread = threading.current_thread()
+    if isinstance(thread, _StepThread) and thread.step is not None:
+        thread.step.track_wait(future)
     return future
 
 
@@ -216,7 +223,7 @@ class Applications:
     """Records which Flask application started each workflow, without retaining the request."""
 
     def __init__(self) -> None:
-        self._lock = Lock()
+        self._lock = threading.Lock()  # never held while another greenlet runs
         self._by_gid: OrderedDict[str, Any] = OrderedDict()
         self._first: Any = None
         self._has_several = False

@@ -14,8 +14,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import Context, ContextVar, Token, copy_context
-from threading import Thread, local
-from typing import Any, Final, NamedTuple
+from threading import Thread, current_thread
+from typing import Any, NamedTuple
 
 from ...contexts import adopt_context
 
@@ -46,16 +46,16 @@ class Channel:
         message.set_result(ThreadMessage(awaitable, answer, copy_context(), self._next))
 
 
-class _ThreadState(local):
-    channel: Channel | None = None
+class _WorkflowThread(Thread):
+    """A thread with its channel. All greenlets would share a `threading.local` from before gevent's patch."""
 
-
-_THREAD: Final = _ThreadState()
+    channel: Channel
 
 
 def current_channel() -> Channel | None:
     """Return the current thread's channel, if the thread runs a workflow function."""
-    return _THREAD.channel
+    thread = current_thread()
+    return thread.channel if isinstance(thread, _WorkflowThread) else None
 
 
 class _ContextMirror:
@@ -84,7 +84,6 @@ async def in_thread[Result](
     channel, mirror = Channel(first), _ContextMirror()
 
     def run() -> None:
-        _THREAD.channel = channel
         ended: Future[Result] = Future()
         try:
             adopt_context()
@@ -96,7 +95,9 @@ async def in_thread[Result](
         channel.send(None, ended)
 
     # The program may exit while workflows are waiting. The next worker resumes them.
-    Thread(target=copy_context().run, args=[run], daemon=True, name="workflow").start()
+    thread = _WorkflowThread(target=copy_context().run, args=[run], daemon=True, name="workflow")
+    thread.channel = channel
+    thread.start()
     next_message = first
     while True:
         try:

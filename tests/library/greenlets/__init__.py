@@ -1,0 +1,1 @@
+"""The blocking clients in processes that gevent has patched."""
