@@ -1,6 +1,6 @@
 """The errors with which the coordinator rejects requests."""
 
-from coordinator.transaction import TransactionOutcome
+from coordinator.transaction import Transaction, TransactionOutcome
 from quorumlog._protocol.errors import Applied as Applied
 from quorumlog._protocol.errors import BadRequest as BadRequest
 from quorumlog._protocol.errors import Conflict as Conflict
@@ -8,6 +8,7 @@ from quorumlog._protocol.errors import CoordinatorError as CoordinatorError
 from quorumlog._protocol.errors import IdTaken as IdTaken
 from quorumlog._protocol.errors import NotFound as NotFound
 from quorumlog._protocol.errors import Replaced as Replaced
+from quorumlog._protocol.missing_records import Question
 
 
 class Denied(CoordinatorError):
@@ -102,3 +103,10 @@ class Unavailable(CoordinatorError):
 class StoreUnavailable(Unavailable):
     """The store did not respond in time, for example because it has no leader. The client's connection is
     closed, so that a load balancer can route the retry to another node."""
+
+
+def check_question(transaction: Transaction, question: Question) -> None:
+    """Raise NotFound unless a transaction waits for the answer to this question."""
+    if question not in (questions := transaction.questions()):
+        others = "".join(f". {each.step}/compensate has asked {each.id}" for each in questions)
+        raise NotFound(f"{question.step}/compensate has no open question {question.id}{others}")

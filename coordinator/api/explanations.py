@@ -20,7 +20,9 @@ from coordinator.runtime import State
 from coordinator.storage.workflows import RunState
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, Transaction
 from coordinator.workflows.responses import Location
+from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, SENT_AGAIN, WENT_ON
+from quorumlog._protocol.missing_records import ANSWERS, Question
 from quorumlog._protocol.redaction import redact_url
 from quorumlog._protocol.refusals import Refusal
 
@@ -265,6 +267,8 @@ def _next_without_call(situation: Situation) -> Next:
 def _next_workflow_event(situation: Situation, location: Location) -> str:
     if situation.has_reason(*REASONS_AFTER_RESTORE):
         return "held after a restore, until an operator decides"
+    if situation.transaction.questions():
+        return "waits for `quorumlog tx answer`"
     command = "accept" if situation.has_reason(DIFFERS, SENT_AGAIN) else "retry"
     match location.waits_for:
         case "operator":
@@ -297,6 +301,8 @@ def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> A
         return Advice("nobody")
     if situation.obstacle:
         return Advice("an operator of the cluster")
+    if questions := transaction.questions():
+        return _advice_for_question(transaction.gid, questions[0])
     if situation.location:
         return _advice_for_workflow(situation, situation.location, expected)
     failing = failing_call(transaction, awaited)
@@ -308,6 +314,18 @@ def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> A
         return Advice("its initiator, the application that began it")
     yet = " yet" if failing or (participant and participant.failing_since_unix_ms) else ""
     return Advice(f"nobody{yet}: the coordinator continues automatically")
+
+
+def _advice_for_question(gid: str, question: Question) -> Advice:
+    options = f"--question {question.id} --reason TEXT"
+    run, skip = (
+        tx_command("answer", gid, f"{question.step}/compensate", answer, options=options)
+        for answer in ANSWERS
+    )
+    return Advice(
+        "an operator, after checking the participant's data",
+        f"If the work that it undoes is in effect: `{run}`. If there is nothing to undo: `{skip}`.",
+    )
 
 
 def _advice_for_calls(situation: Situation, blocking_call: CallKey | None) -> Advice:

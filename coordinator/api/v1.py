@@ -25,10 +25,11 @@ from coordinator.participants.protocol import check_query
 from coordinator.scope import Scope
 from coordinator.storage import workflows
 from coordinator.storage.queries import Query
-from coordinator.transaction import CallKey, Transaction
+from coordinator.transaction import CallKey, Operator, Transaction
 from coordinator.workflows.history import open_steps, with_steps
 from coordinator.workflows.inspection import for_operators, hides_payloads, inspect, without_values
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
+from quorumlog._protocol.missing_records import ANSWERS, Question
 
 PAGE_MAX: Final = 1_000
 EXPORT_MAX: Final = 10**9
@@ -66,6 +67,7 @@ class V1:
                 Route("POST", f"{ITEM_PATH}/{how}", operate, Rule.GID_IN_PATH, self._repair_handler(how))
                 for how in REPAIRS
             ),
+            Route("POST", f"{ITEM_PATH}/answer", operate, Rule.GID_IN_PATH, self.answer_question),
             *self._actions.routes(),
             Route("POST", "/v1/purge", operate, Rule.IN_HANDLER, self.purge),
             Route("POST", "/v1/unknown_ids", read, Rule.WHOLE_CLUSTER, self.unknown_ids),
@@ -143,6 +145,19 @@ class V1:
             return await self._show_after_action(gid, request.scope)
 
         return repair
+
+    async def answer_question(self, request: Request) -> Response:
+        """Tell a barrier that has no record of an action whether to run its compensation."""
+        gid, params = request.path_params["gid"], Params(request, ("step", "question", "answer", "reason"))
+        question = Question(params.text("step").removesuffix("/compensate"), params.text("question"))
+        operator = Operator(request.caller, params.text("reason")[:REASON_CHARACTERS_MAX])
+        if not (all(question) and operator.reason and params.text("answer") in ANSWERS):
+            raise BadRequest(
+                "specify the step and the question as `quorumlog tx show` names them, the answer run or skip,"
+                " and the reason"
+            )
+        await self._coordinator.answer(gid, question, params.text("answer"), operator)
+        return await self._show_after_action(gid, request.scope)
 
     async def purge(self, request: Request) -> Response:
         """Remove one page of finished transactions before their retention ends, and keep their ids."""

@@ -17,7 +17,7 @@ from coordinator.models import MODELS
 from coordinator.participants.reports import Participant
 from coordinator.participants.target import route_of
 from coordinator.storage.workflows import call_of
-from coordinator.transaction import Transaction
+from coordinator.transaction import CallKey, Transaction
 from quorumlog._protocol.holds import REASONS_AFTER_RESTORE, WENT_ON
 from quorumlog._protocol.redaction import redact
 
@@ -50,14 +50,20 @@ def cause_of(transaction: Transaction, participant: Participant | None, now: int
     if transaction.last_error:
         name = workflow_failure(transaction) or _summary(transaction.redact(transaction.last_error))
         return Cause(name, Kind.HOLD if is_held(transaction) else Kind.ERROR, transaction.updated_unix_ms)
+    if questions := transaction.questions():
+        route = route_of(transaction.url(CallKey(questions[0].step, "compensate")))
+        return Cause(f"{route} has found no record of its action", Kind.ERROR, _last_progress(transaction))
     if participant is not None and participant.failing_since_unix_ms:
         return Cause(participant.address, Kind.PARTICIPANT, participant.failing_since_unix_ms)
-    calls = transaction.calls
-    awaited = MODELS[transaction.model].next_calls(transaction, now) or calls
+    awaited = MODELS[transaction.model].next_calls(transaction, now) or transaction.calls
     # A message's check-back can return inconclusive responses without ever failing.
     key = max(awaited, key=lambda key: (transaction.call(key).failures, transaction.call(key).attempts))
-    since = max([transaction.created_unix_ms, *(call.ended_unix_ms for call in calls.values())])
-    return Cause(route_of(transaction.url(key)), Kind.PARTICIPANT, since)
+    return Cause(route_of(transaction.url(key)), Kind.PARTICIPANT, _last_progress(transaction))
+
+
+def _last_progress(transaction: Transaction) -> int:
+    """Return the Unix time at which a transaction began, or its last call ended."""
+    return max([transaction.created_unix_ms, *(call.ended_unix_ms for call in transaction.calls.values())])
 
 
 def is_held(transaction: Transaction) -> bool:

@@ -16,7 +16,8 @@ from coordinator.participants.admission import Slot
 from coordinator.participants.protocol import Answer, Request
 from coordinator.participants.target import address_of, parse_url
 from coordinator.payloads import MissingResult, fill_in_results
-from coordinator.transaction import CallKey, Result, Transaction
+from coordinator.transaction import Call, CallKey, CallStatus, Result, Transaction
+from quorumlog._protocol import missing_records
 from quorumlog._protocol.answers import NEVER_CAME
 from quorumlog._protocol.payload_digests import branch_digests
 from quorumlog._protocol.trace_context import with_trace
@@ -170,14 +171,25 @@ class Calls:
             digest,
             transaction.fingerprint_hash,
         )
-        if key.op == "compensate":
-            request.is_action_done = transaction.is_done(CallKey(key.branch_id, "action"))
         request.is_idempotent = not (branch and branch.check_back)
         # Retry a non-idempotent call on a new connection. If the retry failed on a stale connection, the
         # check-back that follows could report the refusal of an earlier attempt.
         request.needs_new_connection = request.attempt > 1 and not request.is_idempotent
         redeliveries.add_parameters(request, transaction, times)
+        if key.op == "compensate":
+            _describe_action(
+                request, transaction.call(CallKey(key.branch_id, "action")), transaction.calls[key]
+            )
         return request
+
+
+def _describe_action(request: Request, action: Call, compensation: Call) -> None:
+    """Tell a compensation's barrier whether its action is done, and whether the participant has said so."""
+    request.is_action_done = action.status is CallStatus.SUCCEED
+    if request.is_action_done and action.has_run:
+        answer = compensation.answer and missing_records.answer_to(compensation.question, compensation.answer)
+        no_record = {missing_records.PARAMETER: answer or missing_records.ASK}
+        request.extra_parameters = {**(request.extra_parameters or {}), **no_record}
 
 
 def _check_back_url(transaction: Transaction, key: CallKey) -> str | None:

@@ -18,6 +18,7 @@ from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Option
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.hints import tx_command
+from quorumlog._protocol.missing_records import question_in
 from quorumlog._protocol.refusals import Refusal
 
 BACKOFF_MS_MAX: Final = 300_000
@@ -139,7 +140,9 @@ def record(
         call.retry_at = max(
             retry_at(call, transaction.options, now, random), now + round(retry_after_s * 1000)
         )
-        if refusal and transaction.model in TWO_PHASE and not is_reuse:
+        if refusal and key.op == "compensate" and (question := question_in(detail)):
+            call.question, call.answer = question, ""
+        elif refusal and transaction.model in TWO_PHASE and not is_reuse:
             if refusal.is_conflict:
                 transaction.last_error = _describe_conflict(transaction, key)
             elif refusal.is_lost_branch:

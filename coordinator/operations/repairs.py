@@ -3,17 +3,19 @@
 skip        treat the call as not needed. A skipped action is not compensated in a rollback
 done        treat the call as done, because its work was done by hand. A rollback compensates it as usual
 redirect    send the call to another URL from now on
+answer      tell a compensation's barrier, which has no record of the action, to run or skip its work
 """
 
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from coordinator.errors import BadRequest, Conflict, NotFound, duplicate_work
+from coordinator.errors import BadRequest, Conflict, NotFound, check_question, duplicate_work
 from coordinator.execution.outcomes import clear_conflict
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Transaction
 from quorumlog._protocol.grpc_calls import method_of
+from quorumlog._protocol.missing_records import Question
 
 _ROLLBACK_OPS: Final = ("compensate", "cancel", "rollback")
 
@@ -48,6 +50,21 @@ REPAIRS: Final[Mapping[str, Callable[[Transaction, CallKey, int, str], None]]] =
     "done": done,
     "redirect": redirect,
 }
+
+
+def answer(transaction: Transaction, question: Question, choice: str, now: int) -> bool:
+    """Store the answer to a barrier's question, and retry its call. Return False if that answer is stored
+    already. Raises Conflict or NotFound."""
+    key = CallKey(question.step, "compensate")
+    call = transaction.call(key)
+    if call.question == question.id and call.answer:
+        if call.answer != choice:
+            raise Conflict(f"question {question.id} has already been answered with {call.answer}")
+        return False
+    check_question(transaction, question)
+    check(transaction, key, "answer", now)
+    call.answer, call.retry_at, call.failures = choice, 0, 0
+    return True
 
 
 def is_applied(transaction: Transaction, key: CallKey, how: str, url: str) -> bool:

@@ -67,9 +67,9 @@ class Request:
     """The hash of the fingerprint that the initiator supplied to identify the work, or "". The barrier
     compares it instead of the digest if it has stored one too."""
     extra_parameters: Mapping[str, str] | None = None
-    """Additional query parameters that let the barrier recognize an earlier attempt."""
+    """Additional query parameters for the barrier, such as those that identify an earlier attempt."""
     is_action_done: bool = False
-    """For a compensation: whether its action is done, so that it must run even without a record of that."""
+    """For a compensation: whether its action is done, by its participant or by hand."""
     is_idempotent: bool = True
     """Whether the call can safely be resent. False if the step has a check-back URL to query first."""
     needs_new_connection: bool = False

@@ -45,7 +45,7 @@ from coordinator.transaction import (
 from quorumlog._protocol.payloads import as_text
 from quorumlog._protocol.trace_context import TRACEPARENT, read_trace, trace_fields
 
-VERSION: Final = 8
+VERSION: Final = 9
 V_PLAIN: Final = 1
 """A state that holds all its calls."""
 V_CALL_LOG: Final = 2
@@ -62,6 +62,9 @@ V_CALLS: Final = 6
 V_GRPC: Final = 8
 """An unfinished transaction with a gRPC method or a binary payload. It may have a call log. (7 is the version
 of packing.)"""
+V_ANSWER: Final = 9
+"""A saga with a compensation for which an operator has answered a barrier's question, until that call is
+done. It may have a call log."""
 
 WORKFLOW: Final = "workflow"
 """The pseudo branch id under which the result of a whole workflow is stored."""
@@ -168,6 +171,10 @@ def _version(transaction: Transaction) -> int:
         return V_GRPC if transaction.uses_grpc() else V_WORKFLOW
     if transaction.status.is_final and not transaction.running():
         return V_PLAIN
+    if transaction.status is Status.ABORTING and any(
+        call.answer and call.status is CallStatus.PREPARED for _, call in transaction.unsettled_calls()
+    ):
+        return V_ANSWER
     if transaction.cached(Transaction.uses_grpc):
         return V_GRPC
     return V_NEW_CALLS if _has_new_calls(transaction) else V_PLAIN
@@ -206,6 +213,8 @@ def _call_fields(call: Call) -> dict[str, Any]:
         fields["unclear"] = True
     if call.repair:
         fields["repair"] = call.repair
+    if call.question:
+        fields |= {"question": call.question, "answer": call.answer}
     return fields
 
 
@@ -395,6 +404,8 @@ def _decode_call(fields: Mapping[str, Any]) -> Call:
         fields.get("ahead", False),
         fields.get("unclear", False),
         fields.get("repair", ""),
+        fields.get("question", ""),
+        fields.get("answer", ""),
     )
 
 

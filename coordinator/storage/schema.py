@@ -110,6 +110,8 @@ _CALL: Final = _object(
     ahead=bool,
     unclear=bool,
     repair=str,
+    question=str,
+    answer=str,
 )
 _OPTIONS: Final = _object(
     {},

@@ -7,16 +7,17 @@ workflow's owner then executes the action. See design/workflows.md.
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
-from coordinator.errors import Conflict, NotFound, duplicate_work
+from coordinator.errors import Conflict, NotFound, check_question, duplicate_work
 from coordinator.storage import failures, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Operator, Transaction
 from coordinator.workflows.history import History, Records, State, build_history, open_steps
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.store import NotRunning, Workflow
-from quorumlog._protocol import holds, machine
-from quorumlog._protocol.entries import Entry
+from quorumlog._protocol import holds, machine, missing_records
+from quorumlog._protocol.entries import FORMAT_ANSWERS, Entry
 from quorumlog._protocol.machine import Decision
+from quorumlog._protocol.missing_records import Question
 from quorumlog._protocol.redaction import redact
 from quorumlog._protocol.rewinds import Rewind, find_step, without_void
 from quorumlog._protocol.state import Run
@@ -133,6 +134,22 @@ class Actions:
     async def accept(self) -> list[str]:
         """Let a workflow continue although it diverges from its earlier run."""
         return await self._lift_hold(holds.accept, "accept", "was not changed")
+
+    async def answer(self, question: Question, choice: str) -> None:
+        """Answer a question of the barrier of a step's undo with "run" or "skip"."""
+        entry = Entry("retry", question.step, missing_records.ENTRY_TYPE, question.id, data=choice)
+
+        async def decide(workflow: Workflow) -> Decision:
+            check_question((await workflow.stored()).transaction, question)
+            if workflow.run.process:  # the owner read the journal without this entry, and would still halt
+                raise Conflict("a worker still owns it. Try again once it has halted")
+            workflow.action = question.describe(choice)
+            return machine.append_operator_entry(workflow.run.with_format(FORMAT_ANSWERS), entry)
+
+        try:
+            await self._apply(decide, "was not changed")
+        except NotRunning:
+            raise Conflict(f"workflow {self._gid} has ended") from None
 
     async def _lift_hold(
         self, lift: Callable[[Run, str, int], tuple[Decision, str]], action: str, error_prefix: str

@@ -53,9 +53,12 @@ function participant(work) {
     // TCC's operations need more cases than this barrier has.
     if (!["action", "compensate"].includes(call.op)) throw new BadRequest("op must be action or compensate");
     const actionDone = query.get("action_done") === "1" || "x-quorumlog-action-done" in headers;
+    const inHeader = new URLSearchParams(headers["x-quorumlog-redelivery"]); // if the call is signed
+    const noRecord = query.get("quorumlog_no_record") ?? inHeader.get("quorumlog_no_record");
     // The invalid payload of a message is not refused, since the next deploy may know it.
     const Invalid = call.trans_type === "msg" ? BadRequest : Refused;
-    return handleCall(call, (db) => work(db, parsePayload(body, ["account"], Invalid)), { actionDone });
+    const run = (db) => work(db, parsePayload(body, ["account"], Invalid));
+    return handleCall(call, run, { actionDone, noRecord });
   };
 }
 

@@ -29,7 +29,7 @@ export async function createTable() {
 }
 
 /** Runs `work(db)` for an action or a compensation, unless it must not run. Returns the response. */
-export function handleCall(call, work, { actionDone = false } = {}) {
+export function handleCall(call, work, { actionDone = false, noRecord = null } = {}) {
   return transaction(async (db) => {
     // This waits for an action that is still running, and blocks one that has not arrived.
     if (call.op === "compensate") await insert(db, call, "action", "compensate");
@@ -42,9 +42,12 @@ export function handleCall(call, work, { actionDone = false } = {}) {
       if (reason === "refused") throw new Refused(JSON.parse(answer));
       return { status: 200, body: JSON.parse(answer) };
     }
-    // An action that is done may have no row, for example if an operator did it by hand.
-    const hasNothingToUndo = call.op === "compensate" && !isDone(rows.action) && !actionDone;
-    if (hasNothingToUndo) return { status: 200, body: null };
+    if (call.op === "compensate" && !isDone(rows.action)) {
+      const isRefused = noRecord && rows.action.reason === "refused";
+      if (!actionDone || isRefused || noRecord === "skip-01") return { status: 200, body: null };
+      // Without `noRecord`, an operator did the action by hand. With it, this database may have lost it.
+      if (noRecord && noRecord !== "run-01") throw new Refused("unrecorded action (question 01)");
+    }
     if (call.op === "action" && actionDone) throw new Refused("the barrier has no record of this action");
 
     await db.query("SAVEPOINT work");

@@ -82,6 +82,12 @@ class SpecifiedBarrier:
             is_action_done = query.get("action_done") == "1"
             if op in _ROWS and not is_action_done and reasons[_ROWS[op][0]] != _ROWS[op][0]:
                 return session.end("COMMIT", 200)
+            no_record = query.get("quorumlog_no_record")
+            if op == "compensate" and no_record and reasons["action"] != "action":
+                if reasons["action"] == "refused" or no_record == "skip-01":
+                    return session.end("COMMIT", 200)
+                if no_record != "run-01":
+                    return session.end("ROLLBACK", 409, "unrecorded action (question 01)")
             if op not in _ROWS and is_action_done:
                 return session.end("ROLLBACK", 409, "the barrier has no record of this action")
             session.cursor.execute("SAVEPOINT work")

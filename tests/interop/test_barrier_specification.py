@@ -15,6 +15,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import Refused, answer_call
+from quorumlog._protocol.missing_records import answer_to, question_in
 from quorumlog.tables import ddl
 from tests.interop.specified_barrier import MYSQL_OPTIONS, PAGE, TABLE, SpecifiedBarrier
 from tests.support.servers import KINDS, Postgres
@@ -39,6 +40,10 @@ class Service:
             return {"did": what}
 
         return book
+
+    def library(self, query, work):
+        status, body, _ = answer_call(self.server.connect, work, query, b"{}")
+        return status, json.loads(body)
 
     def ledger(self):
         rows = self.server.execute(f"SELECT what FROM specified_ledger WHERE gid = '{self.gid}' ORDER BY 1")  # noqa: S608
@@ -87,10 +92,6 @@ def test_the_table_is_that_of_the_library():
 def test_any_three_calls_are_answered_as_by_the_library(service, trans_type, calls):
     """With `!` the work refuses, and with `?` the call says that the action is done."""
 
-    def library(query, work):
-        status, body, _ = answer_call(service.server.connect, work, query, b"{}")
-        return status, json.loads(body)
-
     def story(handle, sequence):
         service.gid, responses = uuid.uuid4().hex, []
         for call in sequence:
@@ -101,7 +102,30 @@ def test_any_three_calls_are_answered_as_by_the_library(service, trans_type, cal
 
     for sequence in product(calls.split(), repeat=3):
         if sequence[0] != "confirm" or "try" not in " ".join(sequence):  # no try follows its confirm
-            assert story(service.barrier.call, sequence) == story(library, sequence), sequence
+            assert story(service.barrier.call, sequence) == story(service.library, sequence), sequence
+
+
+@pytest.mark.parametrize("answer", ["run", "skip"])
+@pytest.mark.parametrize("before", ["nothing", "action", "refusal"])
+def test_a_question_is_asked_and_answered_as_by_the_library(service, before, answer):
+    def story(handle):
+        service.gid, told, responses = uuid.uuid4().hex, "ask", []
+        if before != "nothing":
+            handle(
+                service.query("saga", "action"),
+                service.work("action", refuse if before == "refusal" else int),
+            )
+        for _ in range(3):
+            query = service.query("saga", "compensate") | {"action_done": "1", "quorumlog_no_record": told}
+            status, content = handle(query, service.work("compensate"))
+            if status == 409:
+                told, content = answer_to(question_in(content["message"]), answer), None
+            responses.append((status, content))
+        return responses, service.ledger()
+
+    responses, ledger = story(service.barrier.call)
+    assert (responses, ledger) == story(service.library)
+    assert (responses[0][0], responses[-1][0]) == (409 if before == "nothing" else 200, 200)
 
 
 @pytest.mark.parametrize(

@@ -313,6 +313,19 @@ async def test_an_action_that_was_done_by_hand_is_compensated_once(bank):
     assert (await bank.call("/withdraw", "action"))[0] == 409
 
 
+async def test_a_compensation_without_a_record_of_its_action_asks(bank):
+    async def compensate(branch_id, told):
+        told = {"branch_id": branch_id, "action_done": 1, "quorumlog_no_record": told}
+        return await bank.call("/undo_withdraw", "compensate", **told)
+
+    too_much = {"account": "alice", "euros": 11}
+    assert (await bank.call("/withdraw", "action", too_much, branch_id="refused"))[0] == 409
+    assert await compensate("refused", "ask") == await compensate("lost", "skip-01") == (200, None)
+    assert await compensate("elsewhere", "ask") == (409, {"message": "unrecorded action (question 01)"})
+    assert bank.balances() == UNCHANGED
+    assert await compensate("elsewhere", "run-01") == (200, {"balance": 13})
+
+
 async def test_bad_requests_change_nothing(bank):
     payloads = [None, {"euros": 3}, {"account": "a\0", "euros": 3}]
     payloads += [{"account": "alice", "euros": euros} for euros in (-3, 0.5, "3")]

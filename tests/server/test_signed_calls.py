@@ -143,6 +143,7 @@ async def test_what_barriers_are_told_changes_no_webhook_id(service: Service) ->
         with pytest.raises(RolledBack):
             await client.run(Saga().step(do, compensate=do).step(f"{service.url}/refuse"))
         await service.expect("POST saga action", "POST saga compensate")
+        assert service.last[1].pop("quorumlog_no_record") == "ask"
         check_last_call("action_done")
         async with client.tcc() as tries:
             await tries.call(do)

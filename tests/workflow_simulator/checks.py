@@ -60,7 +60,8 @@ def _check_owner(simulation, gid, before):
     if before and before.process and run and run.process != before.process:
         owner = simulation.worker_ids[before.process]
         is_given_up = run.is_suspended or run.generation != before.generation or before.rewinds_to
-        is_given_up = is_given_up or (run.is_stopped and simulation.counts["restore"])  # it is held
+        may_be_held = simulation.counts["restore"] or simulation.counts["lose_commit"]
+        is_given_up = is_given_up or (run.is_stopped and may_be_held)
         owner.may_lose_claims |= not is_given_up and now() < history.late_heartbeats_until
         if owner.is_open and not (is_given_up or owner.may_lose_claims or owner.may_halt):
             history.fail("lease", f"{gid} is taken from {owner.name}, which is healthy")
@@ -129,12 +130,12 @@ def _journal(history, gid, record):
 def _effects(history, gid, record):
     if gid in history.rewound or gid in history.reruns:
         return
-    by_label = defaultdict(list)
+    by_label, unjudged = defaultdict(list), history.by_hand | history.lost
     for effect in history.effects[gid]:
-        if effect.call.step.name not in history.by_hand:
+        if effect.call.step.name not in unjudged:
             by_label[effect.call.label].append(effect)
     done = [each["data"].strip('"') for each in record.entries if each["kind"] == "done"]
-    done = [label for label in done if label.startswith("s") and label.split("-")[0] not in history.by_hand]
+    done = [label for label in done if label.startswith("s") and label.split("-")[0] not in unjudged]
     for label in done:
         if not any(effect.op == "do" for effect in by_label[label]):
             yield f"has recorded {label}, which had no effect"
@@ -180,7 +181,8 @@ def _nothing_stands(history, gid, record):
     """If `may_be_committed` is false, each effect is undone: of every run, and of the children."""
     if record.may_be_committed:
         return
-    undone = {each.call.step.name for each in history.effects[gid] if each.op == "undo"} | history.by_hand
+    undone = {each.call.step.name for each in history.effects[gid] if each.op == "undo"}
+    undone |= history.by_hand | history.lost
     for effect in history.effects[gid]:
         if effect.call.step.name not in undone:
             yield f"has may_be_committed false, but {effect.call.label} stands"

@@ -4,6 +4,7 @@ import asyncio
 
 from quorumlog.http import Reply
 from tests.workflow_simulator.loop import now
+from tests.workflow_simulator.services import PLAIN
 from tests.workflow_simulator.workers import PATIENCE_S
 
 
@@ -106,6 +107,22 @@ class Faults:
             await asyncio.sleep(self._seconds())
             simulation.start_worker(worker.functions)
             await self._shut_down(new)
+
+    async def lose_commit(self):
+        """Let the shop's database lose a step that is done, or only its record, and cancel that workflow."""
+        simulation, history = self._simulation, self._simulation.history
+        for gid, record in [*history.records.items()]:
+            done = {each["data"] for each in record.journal if each["kind"] == "done" and each.get("undo")}
+            last = {effect.call.label: effect for effect in history.effects[gid]}
+            for call in (each.call for each in last.values() if each.op == "do"):
+                if call.step.how not in PLAIN and f'"{call.label}"' in done and simulation.shop.forget(call):
+                    if is_lost := self._random.random() < 0.5:
+                        history.lost.add(call.step.name)
+                    self._note(
+                        f"the database loses {'the commit' if is_lost else 'the record'} of {call.label}"
+                    )
+                    await simulation.clients.cancel(gid)
+                    return
 
     async def retry(self):
         gid = self._random.choice([*self._simulation.history.programs])

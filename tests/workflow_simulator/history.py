@@ -134,6 +134,8 @@ class History:
         """For each workflow that was asked to run again: the last claim before each end of a rewind."""
         self.by_hand = set()
         """The names of the steps that the operator has tried to complete, or whose undo."""
+        self.lost = set()
+        """The names of the steps whose commit the shop's database has lost."""
         self.harmless = set()
         """The names of the steps for which changed code must not halt."""
         self.has_mistake = any(each in repr(programs) for each in MISTAKES)
@@ -156,6 +158,8 @@ class History:
         is_late = record.claims != execution.claimed["claim"] and execution.process.may_lose_claims
         effects.append(Effect(len(effects), op, call, result, is_late, record.status))
         self.note(f"{execution.gid} {op} {call.label} by {execution.process.name}" + " (late)" * is_late)
+        if op == "undo" and call.step.name in self.lost:
+            self.fail("effects", f"{execution.gid} has undone {call.label}, which its database has lost")
 
     def receive(self, changes):
         """Apply a write. Return the id and the former `Run` of each workflow that it changes."""

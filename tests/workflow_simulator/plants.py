@@ -60,6 +60,12 @@ def _wrapped(owner, name, wrapper):
         yield
 
 
+@plant("'(transaction|post)', has_undo=True", faults=("lose_commit",) * 4 + ("upgrade",))
+def refund_without_a_record():
+    """An undo runs for every step that has succeeded, also if its database has lost it."""
+    return patch.object(OperatorActions, "no_record", lambda *_: "")
+
+
 @plant("Race")
 def unordered_replay():
     """A replay returns each recorded result as soon as it is asked for, whatever the journal's order."""

@@ -13,13 +13,16 @@ import traceback
 from collections import Counter
 from contextlib import contextmanager
 from functools import partial
+from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import patch
 
 from coordinator.storage import keys
 from coordinator.testing.cluster import Disk
+from quorumlog._protocol import missing_records
 from quorumlog._protocol.holds import DIFFERS
 from quorumlog._protocol.machine import EXPIRIES_MAX
+from quorumlog._protocol.missing_records import Question
 from quorumlog.workflows.journal import connection
 from quorumlog.workflows.worker import suspension
 from quorumlog.workflows.worker.worker import Worker
@@ -101,6 +104,7 @@ class Simulation(logging.Handler):
             with (
                 patch.object(root, "handlers", [self]),
                 patch.object(connection, "_new_worker_id", self._new_worker_id),
+                patch.object(missing_records, "secrets", SimpleNamespace(token_hex=self._token_hex)),
                 patch.object(suspension, "SWEEP_S", SWEEP_S),
                 patch.object(Worker, "execution_class", CheckedExecution),
                 self.outbox.isolated(),
@@ -116,10 +120,14 @@ class Simulation(logging.Handler):
         self.worker_ids[name := f"{worker.name}.{len(self.worker_ids)}"] = worker
         return name
 
+    def _token_hex(self, size):
+        return self.random.randbytes(size).hex()
+
     def emit(self, record):
         """An error was logged, also by asyncio for an exception that nobody has retrieved."""
         text = record.getMessage()
         is_held = "tx release" in text and self.counts["restore"]
+        is_held = is_held or (Question.from_reason(text) and self.counts["lose_commit"])
         if not (is_held or (getattr(PROCESS.get(), "may_halt", False) and "nondeterminism" in text)):
             lines = traceback.format_exception(record.exc_info[1]) if record.exc_info else []
             self.history.fail("error", "\n".join((text, "".join(lines))).strip())
@@ -219,12 +227,26 @@ class Simulation(logging.Handler):
             self.counts["held"] += 1
             self.history.held.discard(gid)
             await self.operate(f"/v1/transactions/{gid}/release?reason=checked")
+        elif (question := Question.from_reason(attention)) and self.counts["lose_commit"]:
+            await self._answer(gid, question)
         elif DIFFERS in attention and self.history.has_mistake:
             self.counts["mistakes"] += 1
             is_aborting = self.history.records[gid].status == "aborting"  # a cancel has met the halt
             await self.operate(f"/v1/transactions/{gid}/{'retry' if is_aborting else 'rollback'}")
         elif not ("failures in a row" in attention or "nondeterminism" in attention):
             self.history.fail("attention", f"{gid}: {attention}")
+
+    async def _answer(self, gid, question):
+        """Tell a barrier that has no record of a step what the shop's data says."""
+        journal = self.history.records[gid].journal
+        [label] = (
+            each["data"] for each in journal if (each["kind"], each.get("id")) == ("done", question.step)
+        )
+        answer = "skip" if label.strip('"').partition("-")[0] in self.history.lost else "run"
+        query = f"step={question.step}&question={question.id}&answer={answer}&reason=checked"
+        self.counts[f"answered {answer}"] += (
+            await self.operate(f"/v1/transactions/{gid}/answer?{query}") == 200
+        )
 
     # --- the processes --------------------------------------------------------------------------------------
 

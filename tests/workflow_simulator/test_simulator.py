@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -40,6 +41,26 @@ def test_the_actions_of_an_operator_break_no_invariant():
     assert [(seed, each.violation) for seed, each in enumerate(results) if each.violation] == []
     for action in ("send", "done", "rerun"):
         assert any(each.counts[f"{action} accepted"] for each in results)
+
+
+def test_no_undo_runs_for_a_step_that_its_database_has_lost():
+    body = [Step("s1", "transaction", has_undo=True), Step("s2", "post", has_undo=True), Sleep(1.0)]
+    answers = Counter()
+    for seed in range(SEEDS_MAX):
+        result = simulate(seed, body, faults=("lose_commit",) * 3 + ("crash",), cancels=(0,))
+        assert result.violation is None, seed
+        answers += result.counts
+        if answers["answered run"] and answers["answered skip"]:
+            return
+    pytest.fail("the operator has not given both answers")
+
+
+@pytest.mark.slow
+def test_any_program_survives_lost_commits():
+    faults = ("lose_commit",) * 4 + ("crash", "upgrade", "crash_node")
+    results = [simulate(seed, faults=faults) for seed in range(60)]
+    assert [(seed, each.violation) for seed, each in enumerate(results) if each.violation] == []
+    assert any(each.counts["answered skip"] for each in results)
 
 
 @pytest.mark.slow

@@ -17,7 +17,8 @@ transaction as the work, so they commit atomically.
     compensate, cancel  action done                 runs the work                   done, with its result
                         action refused              succeeds without the work       done
                         no action                   succeeds without the work       done; action blocked
-                        either, with `action_done`  runs the work                   done, with its result
+                        no action, but it succeeded asks an operator: see below     the question
+                        any; it was done by hand    runs the work                   done, with its result
                         done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
     confirm, and the    not done                    runs the work                   done, with its result
@@ -31,6 +32,9 @@ transaction as the work, so they commit atomically.
                         refused or blocked          reports no commit
                         nothing                     reports no commit               transaction blocked
     any                 rows with another digest    see below                       nothing
+
+A compensation with `action_done` says that its action is done, and by whom: `_protocol/missing_records.py`
+describes what happens if that was the participant, but this database has no record of it.
 
 Barrier rows outlive the cluster's record of a transaction, so an id can be reused while its rows still exist.
 To detect this, each call carries a digest of its transaction's payloads, which is stored in the rows
@@ -58,12 +62,13 @@ replicated in order, the standby then has the original commit too.
 
 import json
 import time
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, overload
 
-from ._protocol import fingerprints, payload_digests, redeliveries, starts, step_rows
+from ._protocol import fingerprints, missing_records, payload_digests, redeliveries, starts, step_rows
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.identity import Identity, Match
+from ._protocol.missing_records import IfNoRecord
 from ._protocol.redeliveries import ACTION_DONE as ACTION_DONE
 from ._protocol.refusals import BEFORE_RESTORE, Refusal, attempt_refusal, reuse_refusal
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
@@ -122,15 +127,18 @@ class _Row(NamedTuple):
     The other values are `refused`, `unfinished` while the work runs (visible only to its own transaction),
     and `lost` for a try that the database lost."""
     answer: str = "null"
-    """The result in its stored form (`values/stored.py`), or the reason for a refusal as JSON."""
+    """The result in its stored form (`values/stored.py`), or the reason for a refusal as JSON. In the row of
+    a blocked action, that may be the compensation's question to an operator."""
 
 
 class Barrier:
     """Makes one request to a participant idempotent, by recording it in the same transaction as its work.
 
     * A duplicate returns the recorded result, and does not run the work again.
-    * A compensation whose action never ran succeeds, and does not run its work. But if the caller says that
-      the action is done, by hand for example, the work runs.
+    * A compensation whose action never ran, or was refused, succeeds and does not run its work. It does run
+      if an operator has done the action by hand.
+    * A compensation whose action has succeeded, but has no record here, waits for an operator, unless
+      `if_no_record` gives the answer.
     * An action that arrives after its compensation is refused.
     * A cancel after a confirm is refused, and so is a confirm after a cancel.
     * A confirm is refused unless its try is recorded as done, or its URL has `?require_try=0`.
@@ -167,8 +175,8 @@ class Barrier:
             branch_id: The id of the branch, such as "01", up to 128 characters.
             op: The operation, such as "action", "compensate", "try", "confirm" or "cancel", up to 45
                 characters.
-            action_done: Whether the caller knows that the action is done. If so, a compensation runs even
-                without a record of that, and the action itself never runs again.
+            action_done: Whether the caller knows that the action is done. If so, a compensation runs whatever
+                is recorded, and the action itself never runs again.
             require_try: Whether a confirm is refused without its try. Pass False if the try has no barrier in
                 the same database.
             digest: The `quorumlog_digest` query parameter, which distinguishes two uses of a `gid`. By
@@ -194,6 +202,8 @@ class Barrier:
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
+        self._no_record = ""
+        """The query parameter `missing_records.PARAMETER`."""
         self._requires_try = require_try
         self._tolerates_missing_try = False
         self._can_look_up = False
@@ -205,6 +215,10 @@ class Barrier:
         """Internal: the digest of an earlier attempt with different payloads, if its work is not undone."""
         self._use_count = 0
         """How many uses of this barrier have succeeded. A failed use may be retried under its number."""
+        self._refused_count = 0
+        """In a compensation: how many of those uses found a refused action. If the action's handler went on
+        after such a refusal, its next use had the same number, so the two numberings differ by this."""
+        self._is_action_refused = False
         self.expects_first_call = False
         """Internal: whether to insert the row without reading first, which saves three round trips. An
         existing row causes a conflict, and the retry reads it. Only for branches with a single operation."""
@@ -248,6 +262,7 @@ class Barrier:
             # has a digest like all of our coordinator's, but neither parameter.
             names = REQUIRE_TRY, redeliveries.NEEDS_TRY_PARAMETER
             barrier._tolerates_missing_try = not any(parameter(query, name) for name in names)
+        barrier._no_record = parameter(query, missing_records.PARAMETER)
         barrier._can_look_up = parameter(query, redeliveries.CAN_LOOK_UP_PARAMETER) == "1"
         barrier._restored_unix_s = _unix_time(query, redeliveries.RESTORED_PARAMETER)
         if trans_type == "workflow":
@@ -256,7 +271,7 @@ class Barrier:
             barrier._is_list_only = parameter(query, step_rows.ONLY_LIST_PARAMETER) == "1"
         return barrier
 
-    def call(self, connection: Source, work: Work) -> Any:
+    def call(self, connection: Source, work: Work, *, if_no_record: IfNoRecord = "ask") -> Any:
         """Run `work` in a new database transaction and commit, unless the barrier skips it.
 
         Args:
@@ -266,6 +281,10 @@ class Barrier:
             work: Called with a cursor, connection or session. It must neither commit nor roll back. Its
                 result is limited to 65,535 bytes of JSON, and is decoded according to its return annotation.
                 After a deadlock, the work is rolled back and run again.
+            if_no_record: What a compensation does if its action has succeeded, but has no record in this
+                database. "run" is for an action that uses no barrier or another database, and "skip" for one
+                that does not always come to this use of the barrier. The default, "ask", refuses the call
+                until an operator decides, since the database may have lost the action.
 
         Returns:
             The result of `work`, the recorded result for a duplicate, or None for a compensation that has
@@ -273,17 +292,20 @@ class Barrier:
 
         Raises:
             Refused: `work` refused (now or on the first call), the compensation or the opposite decision
-                arrived first, the try is missing, or the id was used before with a different payload. Respond
-                with 409 and the message in the body.
+                arrived first, the record of the try or the action is missing, or the id was used before with
+                a different payload. Respond with 409 and the message in the body.
+            ValueError: `if_no_record` is invalid.
             Exception: Anything else that `work` or the database raises. Respond with 500: the coordinator
                 retries, and nothing takes effect twice.
         """
+        missing_records.check(if_no_record)
+        return use(connection, lambda database: self.call_on(database, work, result_type(work), if_no_record))
 
-        return use(connection, lambda database: self.call_on(database, work, result_type(work)))
-
-    async def call_on(self, database: Database, work: Work, returns: Any = UNKNOWN) -> Any:
+    async def call_on(
+        self, database: Database, work: Work, returns: Any = UNKNOWN, if_no_record: IfNoRecord = "ask"
+    ) -> Any:
         """Internal: `call` on an open `Database`. The result is plain JSON, or of type `returns`."""
-        row = await transact(database, lambda database: self._apply(database, work, returns))
+        row = await transact(database, lambda database: self._apply(database, work, returns, if_no_record))
         if row.reason == _REUSED:
             raise IdReused(row.answer)
         if row.reason == REFUSED:
@@ -293,6 +315,7 @@ class Barrier:
         if row.reason != self._op:
             raise Refused(f"too late, after {row.reason}")
         self._use_count += 1
+        self._refused_count += self._is_action_refused
         return from_stored(row.answer, Any if returns is UNKNOWN else returns)
 
     @overload
@@ -439,8 +462,8 @@ class Barrier:
         compensation = next((op for op in rows if _COMPENSATES.get(op) == self._op), None)
         return _Row(compensation) if compensation else rows[self._op]
 
-    async def _apply(self, database: Database, work: Work, returns: Any) -> _Row:
-        self.has_run_work = False
+    async def _apply(self, database: Database, work: Work, returns: Any, if_no_record: IfNoRecord) -> _Row:
+        self.has_run_work = self._is_action_refused = False
         if self.expects_first_call:
             self.expects_first_call = False
             await database.limit_lock_waits()
@@ -453,6 +476,8 @@ class Barrier:
             if self._op in _COMPENSATES and (not has_work or self._trans_type == "workflow"):
                 return _Row(self._op)  # a no-op: the action was refused for the same reason
             return self._id_reused_row(str(error))
+        action = _COMPENSATES.get(self._op)
+        self._is_action_refused = action in rows and rows[action].reason == REFUSED
         if refusal := self._other_attempt_refusal(rows) or await self._list_steps(database):
             return self._id_reused_row(refusal)
         if row := self._recorded_outcome(rows):
@@ -471,16 +496,43 @@ class Barrier:
             return _Row(_LOST)
         if self._op == "cancel" and "confirm" not in rows:
             await self._insert(database, "confirm", _Row(self._op))
-        if action := _COMPENSATES.get(self._op):
-            if action not in rows:  # if it arrives late, it must not run
-                rows[action] = _Row(action if self._is_action_done else self._op)
-                await self._insert(database, action, rows[action])
-            has_run = rows[action].reason == action
-            if not (has_run or self._is_action_done):
-                await self._insert(database, self._op, _Row(self._op))
-                return _Row(self._op)
-            self.action_result = rows[action].answer if has_run else "null"
+        if action and (row := await self._withhold_compensation(database, action, rows, if_no_record)):
+            return row
         return await self._run_and_record(database, work, returns)
+
+    async def _withhold_compensation(
+        self, database: Database, action: str, rows: Mapping[str, _Row], if_no_record: IfNoRecord
+    ) -> _Row | None:
+        """Return the outcome of a compensation whose work must not run, or None to run it."""
+        row = rows.get(action)
+        decision = self._decide(action, row, if_no_record)
+        if row is None:  # if the action arrives late, it must not run
+            row = _Row(action if decision == "run" else self._op)
+            if decision == "ask":  # on a standby that is merely lagging, the insert fails
+                row = _Row(self._op, _encode(missing_records.new_refusal(self._key(self._op)[3])))
+            await self._insert(database, action, row)
+        if decision == "ask":
+            return _Row(REFUSED, row.answer)
+        if decision == "skip":
+            await self._insert(database, self._op, _Row(self._op))
+            return _Row(self._op)
+        self.action_result = row.answer if row.reason == action else "null"
+        return None
+
+    def _decide(self, action: str, row: _Row | None, if_no_record: IfNoRecord) -> IfNoRecord:
+        """Return what a compensation does, given the row of its action."""
+        if row is not None and row.reason == action:
+            return "run"
+        if not self._is_action_done:
+            return "skip"
+        if not self._no_record:  # by hand, so no barrier can have recorded it
+            return "run"
+        if row is None:
+            return if_no_record
+        question = missing_records.question_in(row.answer) if row.reason == self._op else ""
+        if not question:  # the action was refused, by its work or as too late
+            return "skip"
+        return missing_records.answer_in(self._no_record, question) or if_no_record
 
     async def _run_and_record(self, database: Database, work: Work, returns: Any) -> _Row:
         await self.begin(database)
@@ -591,21 +643,31 @@ class Barrier:
         return self._op in ("try", "msg") or (self._op == "action" and self._trans_type != "msg")
 
     def _key(self, op: str) -> tuple[str, str, str, str]:
-        return self._gid, self._branch_id, op, f"{self._use_count + 1:02}"
+        behind = self._refused_count if op == _COMPENSATES.get(self._op) else 0
+        return self._gid, self._branch_id, op, f"{self._use_count + 1 - behind:02}"
 
-    async def _select_rows(self, database: Database, lock: str = "") -> dict[str, _Row]:
-        """Return the rows of this branch keyed by operation. Raises IdReused."""
-        gid, branch_id, _, barrier_id = self._key("")
+    async def _select(self, database: Database, barrier_id: str, lock: str) -> Sequence[Sequence[str]]:
         try:
-            selected = await database.select(
+            return await database.select(
                 "SELECT op, reason, answer, trans_type FROM dtm_barrier"  # noqa: S608 - a constant
                 f" WHERE gid = ? AND branch_id = ? AND barrier_id = ?{lock}",
-                *(gid, branch_id, barrier_id),
+                *(self._gid, self._branch_id, barrier_id),
             )
         except Exception as error:
             if may_be_missing(database, error):
                 error.add_note(_MISSING_TABLE_HINT)
             raise
+
+    async def _select_rows(self, database: Database, lock: str = "") -> dict[str, _Row]:
+        """Return the rows of this branch keyed by operation. Raises IdReused."""
+        gid, branch_id, _, barrier_id = self._key("")
+        selected = await self._select(database, barrier_id, lock)
+        if self._refused_count:
+            _, _, action, barrier_id = self._key(_COMPENSATES[self._op])
+            selected = [
+                *(row for row in selected if row[0] != action),
+                *(row for row in await self._select(database, barrier_id, lock) if row[0] == action),
+            ]
         done = {op for op, reason, _, _ in selected if reason in (op, UNFINISHED)}
         work_remains, self.earlier_digest = bool(done) and done.isdisjoint(_COMPENSATES), ""
         for op, _, _, kind in selected:

@@ -12,7 +12,9 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, overload
 
+from ._protocol import missing_records
 from ._protocol.answers import DATABASE_FAILURE, DATABASE_OUTAGE, NEVER_CAME, escape
+from ._protocol.missing_records import IfNoRecord
 from ._protocol.signing import (
     Secrets,
     VerifiedQuery,
@@ -84,6 +86,7 @@ def answer_call(
     query: Mapping[str, Any],
     body: bytes,
     *,
+    if_no_record: IfNoRecord = "ask",
     on_commit: OnCommit = None,
     method: str = "POST",
     path: str | None = None,
@@ -97,6 +100,7 @@ def answer_call(
     query: Mapping[str, Any],
     body: bytes,
     *,
+    if_no_record: IfNoRecord = "ask",
     on_commit: OnCommit = None,
     method: str = "POST",
     path: str | None = None,
@@ -109,6 +113,7 @@ def answer_call(
     query: Mapping[str, Any],
     body: bytes,
     *,
+    if_no_record: IfNoRecord = "ask",
     on_commit: OnCommit = None,
     method: str = "POST",
     path: str | None = None,
@@ -128,6 +133,8 @@ def answer_call(
             back.
         query: The query parameters of the request.
         body: The body of the request.
+        if_no_record: What a compensation does if its action has succeeded, but has no record in this
+            database: "ask" an operator, which is the default, "run" or "skip". See `Barrier.call`.
         on_commit: An optional callback, called once this call commits `work`, even if the commit may have
             missed a standby. It is not called for a duplicate, a refusal or a null compensation, or in an XA
             transaction.
@@ -144,9 +151,11 @@ def answer_call(
         may have missed a synchronous standby, or the database failed while delivering a message.
 
     Raises:
+        ValueError: `if_no_record` is invalid.
         Exception: Anything else that `work` or the database raises. Respond with 500, as frameworks do by
             default, and the coordinator retries.
     """
+    missing_records.check(if_no_record)
     if needs_verification(query, signing_secret):
         try:
             query = _verify(method, path, query, headers, body, signing_secret)
@@ -156,9 +165,10 @@ def answer_call(
         query = with_header_parameters(query, headers)
 
     def run_work(database: Database) -> Coroutine[Any, Any, Response]:
-        return _answer(
-            database, query, lambda handle: work(handle, _parse(body, _payload_type(work))), on_commit
-        )
+        def with_payload(handle: Any) -> Any:
+            return work(handle, _parse(body, _payload_type(work)))
+
+        return _answer(database, query, with_payload, on_commit, if_no_record)
 
     return _run_with_database(connect, query, run_work)
 
@@ -328,7 +338,11 @@ def _is_message(query: Mapping[str, Any]) -> bool:
 
 
 async def _answer(
-    database: Database, query: Mapping[str, Any], work: Work, on_commit: OnCommit = None
+    database: Database,
+    query: Mapping[str, Any],
+    work: Work,
+    on_commit: OnCommit = None,
+    if_no_record: IfNoRecord = "ask",
 ) -> Response:
     try:
         is_xa = parameter(query, "trans_type") == "xa"
@@ -336,7 +350,10 @@ async def _answer(
     except ValueError as error:
         return _respond(400, {"message": str(error)})
     try:
-        response = _respond(200, await call.call_on(database, work))
+        if isinstance(call, Barrier):
+            response = _respond(200, await call.call_on(database, work, if_no_record=if_no_record))
+        else:
+            response = _respond(200, await call.call_on(database, work))
     except NotReplicated as error:  # committed here, so the retry is a duplicate and runs no callback
         response = _respond(503, {"message": str(error)})
     except ReadOnly as error:

@@ -9,6 +9,7 @@ from coordinator.participants.protocol import Answer, Request, classify
 from coordinator.transaction import Result
 from tests.coordinator.bank import ledger
 from tests.coordinator.bank.audit import Sent
+from tests.coordinator.bank.failovers import Failovers
 from tests.coordinator.bank.transfers import FINAL
 
 WRONG_ANSWERS = ((500, "out of order"), (425, "at it"), (200, "ONGOING"))
@@ -28,6 +29,7 @@ class Network:
         """By transaction and branch: the number of calls when the coordinator learned that the action is
         done."""
         self.is_disturbed = False
+        self.failovers: Failovers | None = None
         for connection in self.banks.values():
             ledger.open_bank(connection)
 
@@ -87,6 +89,12 @@ class Network:
             "trans_type": request.trans_type,
             "branch_id": request.branch_id,
             "op": request.op,
+            **({"action_done": "1"} if request.is_action_done else {}),
             **(request.extra_parameters or {}),
         }
-        return ledger.answer(self.banks[bank], query, request.payload)
+        if self.failovers:
+            self.failovers.strike(self.banks[bank], request)
+        status, text = ledger.answer(self.banks[bank], query, request.payload)
+        if self.failovers:
+            self.failovers.notice(self.banks[bank], request, text)
+        return status, text

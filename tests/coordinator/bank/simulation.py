@@ -21,6 +21,7 @@ from quorumlog import Refused
 from tests.coordinator.bank import audit, ledger, transfers
 from tests.coordinator.bank.audit import Entry, Order, Report
 from tests.coordinator.bank.cluster import Cluster, Node
+from tests.coordinator.bank.failovers import Failovers
 from tests.coordinator.bank.network import Network
 from tests.support.virtual_loop import run_virtually
 
@@ -47,6 +48,7 @@ class Simulation:
         self.network = Network(self.random, BANKS)
         self.banks = list(self.network.banks)
         self.cluster = Cluster(self.random, self.network)
+        self.failovers = self.network.failovers = Failovers(seed, self.cluster)
         self.orders: dict[str, Order] = {}
         self.requests: dict[str, dict[str, Any]] = {}
         """The first request of each saga and TCC transaction."""
@@ -65,6 +67,8 @@ class Simulation:
             self.cluster.elect()
             await self._peace()
             await asyncio.sleep(LAST_CALLS_S)
+            await self.failovers.close()
+            self.network.failovers = None
             problems = [problem async for problem in self._audit()]
         problems = problems or [f"after the restore, {problem}" for problem in await self._restore()]
         self.network.close()
@@ -77,6 +81,7 @@ class Simulation:
         if self.random.random() < 0.2:
             tasks.create_task(self._hurry(gid))
         if self.random.random() < 0.2:
+            self.failovers.unforgettable.add(gid)
             tasks.create_task(self._skip(gid))
         await self.random.choice((self._saga, self._tcc, self._message))(gid)
 

@@ -1,6 +1,7 @@
 """Banks, transactions and faults from a seed. There must be no error, and deliberate bugs must be found."""
 
 from dataclasses import replace
+from functools import partialmethod
 
 import pytest
 
@@ -12,9 +13,11 @@ from coordinator.participants.admission import Slot
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.transaction import CallStatus, Effects
+from quorumlog import Barrier
 from tests.coordinator.bank.cluster import Node
-from tests.coordinator.bank.simulation import simulate
+from tests.coordinator.bank.simulation import Simulation, simulate
 from tests.support.seeds import SEEDS_MAX, seeds_of_this_release
+from tests.support.virtual_loop import run_virtually
 
 
 @pytest.mark.sampled(cases=1)
@@ -24,6 +27,32 @@ from tests.support.seeds import SEEDS_MAX, seeds_of_this_release
 def test_a_seed(seed: int) -> None:
     """`python -m tests.coordinator.bank --seed N` replays a seed."""
     assert not simulate(seed), f"seed {seed}"
+
+
+@pytest.mark.slow
+def test_banks_lose_commits_and_records() -> None:
+    answers = set()
+    for seed in range(SEEDS_MAX):
+        simulation = Simulation(seed)
+        assert not run_virtually(simulation.run()), f"seed {seed}"
+        answers.update(simulation.failovers.answers)
+        if answers == {"run", "skip"}:
+            return
+    pytest.fail(f"the operator has only answered {answers}")
+
+
+def refund_without_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compensate every action that has succeeded, also if its bank has lost it."""
+    guess(monkeypatch, "run")
+
+
+def skip_without_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Take a missing record for an action that never ran."""
+    guess(monkeypatch, "skip")
+
+
+def guess(monkeypatch: pytest.MonkeyPatch, answer: str) -> None:
+    monkeypatch.setattr(Barrier, "call", partialmethod(Barrier.call, if_no_record=answer))
 
 
 def forget_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,6 +143,8 @@ def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
         take_skipped_for_done,
         forget_the_backup,
         keep_unused_slots,
+        refund_without_a_record,
+        skip_without_a_record,
     ],
 )
 def test_a_planted_bug_is_found(plant, monkeypatch: pytest.MonkeyPatch) -> None:

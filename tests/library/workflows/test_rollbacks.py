@@ -1,10 +1,6 @@
 """What is compensated after a refusal or a cancel, and in which order."""
 
 import asyncio
-import sqlite3
-from contextlib import closing
-from functools import partial
-from pathlib import Path
 
 import pydantic
 import pytest
@@ -16,7 +12,6 @@ from quorumlog import (
     RolledBack,
     Run,
     SyncRun,
-    forget,
 )
 from quorumlog.http import Reply
 from tests.library.workflows.diary import Diary, order_of
@@ -295,36 +290,14 @@ async def test_a_compensation_gets_the_values_that_its_step_got_and_returned(
 
 
 @virtually
-async def test_steps_are_compensated_after_their_barriers_were_forgotten(
-    world: World, tmp_path: Path
-) -> None:
-    def connect() -> sqlite3.Connection:
-        return sqlite3.connect(tmp_path / "shop.db")
-
-    def sql(statement: str) -> tuple:
-        with closing(connect()) as connection, connection:
-            return connection.execute(statement).fetchone()
-
-    def change(kilos: int, cursor: sqlite3.Cursor) -> None:
-        cursor.execute("UPDATE apples SET kilos = kilos + ?", [kilos])
-
+async def test_a_post_that_has_succeeded_is_compensated_as_done(world: World) -> None:
     async def order(run: Run) -> None:
-        await run.transaction(connect, partial(change, -3), undo=partial(change, 3))
         await run.post("http://wallet.example/pay", undo="http://wallet.example/refund")
-        await run.event("paid")
+        raise Refused("no")
 
-    sql("CREATE TABLE apples AS SELECT 10 AS kilos")
-    await run_for(1, world, order)
-    sql("UPDATE dtm_barrier SET created_unix_s = 0")
-    assert forget(connect)
-    await world.cancel("1")
-    world.fault_at = "undone"
-    assert await outcome(world, order) == "rolled back: cancelled"
-    assert sql("SELECT kilos FROM apples") == (10,)
-    assert {(params["op"], params.get("action_done")) for _, params, _ in world.posts} == {
-        ("action", None),
-        ("compensate", "1"),
-    }
+    assert await outcome(world, order) == "rolled back: no"
+    told = [(params.get("action_done"), params.get("quorumlog_no_record")) for _, params, _ in world.posts]
+    assert told == [(None, None), ("1", "ask")]
 
 
 @virtually

@@ -13,11 +13,12 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import parse_qsl, urlencode
 
+from . import missing_records
 from .step_rows import LIST_PARAMETER, ONLY_LIST_PARAMETER, STEP_PARAMETER
 
 ACTION_DONE: Final = "action_done"
-"""The query parameter stating that a step's action is done: it must not run again, and its compensation must
-run, whatever the barrier has recorded of the action."""
+"""The query parameter stating that a step's action is done: it must not run again, and its compensation
+runs whatever the barrier has recorded, unless the call also has `missing_records.PARAMETER`."""
 NEEDS_TRY_PARAMETER: Final = "quorumlog_needs_try"
 """1 in a confirm, unless a release up to 0.13.0 stored its block, whose try may have no barrier."""
 LOOKED_UP_OPS: Final = frozenset({"action", "then", "instead", "msg"})
@@ -32,12 +33,12 @@ TIMES_PARAMETER: Final = "quorumlog_times"
 """The digest of the request's timestamps (`payload_digests.py`), if it has any."""
 HEADER: Final = "x-quorumlog-redelivery"
 HEADER_PARAMETERS: Final[tuple[str, ...]] = (
-    *(CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER, NEEDS_TRY_PARAMETER),
+    *(CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER, NEEDS_TRY_PARAMETER, missing_records.PARAMETER),
     *(STEP_PARAMETER, LIST_PARAMETER, ONLY_LIST_PARAMETER, TIMES_PARAMETER),
 )
 """Parameters that a signed call sends in `HEADER`. In the query string they would change the
 `webhook-id` of a repeated call, so a receiver that deduplicates by that id would do the work twice. They
-cannot trigger work, so they need no signature."""
+cannot trigger work that the signed call does not permit, so they need no signature."""
 ACTION_DONE_HEADER: Final = "x-quorumlog-action-done"
 """Takes the place of `ACTION_DONE` in the signed compensation of a saga, for the same reason. It can trigger
 work, so its value is a signature (`signing.py`)."""

@@ -26,6 +26,8 @@ from dataclasses import dataclass, field
 from types import CellType, FunctionType
 from typing import Any, Final
 
+from .._protocol import missing_records
+from .._protocol.missing_records import IfNoRecord
 from .._protocol.signing import (
     Secrets,
     configured_keys,
@@ -113,7 +115,7 @@ class Call:
 
         return self._reraise_refusal(await LoopIo().call(answer_in_thread, threads))
 
-    def run(self, function: Function, connect: Source) -> Any:
+    def run(self, function: Function, connect: Source, if_no_record: IfNoRecord) -> Any:
         """Run a participant's function behind the barrier. Return the `Response`, or an awaitable of it."""
         roles, named = self.bind(function)
 
@@ -130,7 +132,9 @@ class Call:
 
         payload_type = Any if roles.payload is None else function.type_of(roles.payload)
         work.__annotations__ = {"payload": payload_type, "return": result_type(function.work)}
-        return answer_call(connect, work, self.query, self.body, on_commit=self._mark_committed)
+        return answer_call(
+            connect, work, self.query, self.body, if_no_record=if_no_record, on_commit=self._mark_committed
+        )
 
     def _verify(self, secrets: Secrets) -> Response | None:
         """Verify the call if this service has a secret. Return the response if that fails."""
@@ -182,16 +186,21 @@ class Call:
 
 
 def participant[View: Callable[..., Any]](
-    connect: Source, secrets: Secrets, adapt: Callable[[Responder, Source, Secrets, Function], View]
+    connect: Source,
+    secrets: Secrets,
+    if_no_record: IfNoRecord,
+    adapt: Callable[[Responder, Source, Secrets, Function], View],
 ) -> Callable[[Participant], View]:
     """Return a participant decorator. `adapt` builds the framework's view."""
-    check_settings(connect, secrets)
+    check_settings(connect, secrets, if_no_record)
 
     def decorate(work: Participant) -> View:
         caller = sys._getframe(1)
         check_order(work, {**caller.f_globals, **caller.f_locals})
         function = Function(work, caller.f_locals)
-        view = adapt(lambda call, connect: call.run(function, connect), connect, secrets, function)
+        view = adapt(
+            lambda call, connect: call.run(function, connect, if_no_record), connect, secrets, function
+        )
         copy_names(work, view)
         if inspect.isfunction(work):  # some decorators only set an attribute, as `login_not_required` does
             for name in vars(work).keys() - vars(view).keys() - {"__wrapped__", "__signature__"}:
@@ -227,8 +236,9 @@ def reservations[View: Callable[..., Any]](
     return view
 
 
-def check_settings(connect: Source, secrets: Secrets) -> None:
-    """Report an invalid database or secret at startup rather than on the first call."""
+def check_settings(connect: Source, secrets: Secrets, if_no_record: IfNoRecord = "ask") -> None:
+    """Report an invalid setting at startup rather than on the first call."""
+    missing_records.check(if_no_record)
     check_source(connect)
     configured_keys(secrets)
 

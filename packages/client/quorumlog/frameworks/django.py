@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from .._protocol.answers import BARRIER_HEADERS
+from .._protocol.missing_records import IfNoRecord
 from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
@@ -20,7 +21,7 @@ type DjangoView = Callable[..., django.http.HttpResponse]
 
 
 def django_participant(
-    connect: Source, *, signing_secret: Secrets = None
+    connect: Source, *, signing_secret: Secrets = None, if_no_record: IfNoRecord = "ask"
 ) -> Callable[[Participant], DjangoView]:
     """Return a decorator that turns a function into the Django view of a participant.
 
@@ -41,13 +42,15 @@ def django_participant(
             With a Django connection, the function can use models and `transaction.on_commit`.
         signing_secret: One or more secrets for verifying calls. Unverified calls get 401. Defaults to the
             environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
+        if_no_record: What a compensation does if its action has succeeded, but has no record in this
+            database: "ask" an operator, which is the default, "run" or "skip". See `Barrier.call`.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection, or a route or view decorator is
             applied below this decorator instead of above it.
-        ValueError: A secret is empty or malformed.
+        ValueError: A secret is empty or malformed, or `if_no_record` is invalid.
     """
-    return participant(connect, signing_secret, _view)
+    return participant(connect, signing_secret, if_no_record, _view)
 
 
 def django_check_back(connect: Source, *, signing_secret: Secrets = None) -> DjangoView:
@@ -56,7 +59,7 @@ def django_check_back(connect: Source, *, signing_secret: Secrets = None) -> Dja
     Route GET requests for the `check_back` URL of a `Message`, saga step or outbox message to it. It uses the
     barrier table to report whether the local transaction committed, or the outcome of an earlier call.
 
-    The arguments and exceptions are the same as for `django_participant`.
+    `connect`, `signing_secret` and the exceptions are the same as for `django_participant`.
     """
     return check_back(connect, signing_secret, _view)
 

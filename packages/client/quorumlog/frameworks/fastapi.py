@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 from .._protocol.answers import BARRIER_HEADERS
+from .._protocol.missing_records import IfNoRecord
 from .._protocol.signing import Secrets, configured_keys, verify_call
 from ..databases import Source
 from ..databases.prepared import Unsupported
@@ -25,7 +26,7 @@ type FastapiView = Callable[..., Awaitable[starlette.responses.Response]]
 
 
 def fastapi_participant(
-    connect: Source, *, signing_secret: Secrets = None
+    connect: Source, *, signing_secret: Secrets = None, if_no_record: IfNoRecord = "ask"
 ) -> Callable[[Participant], FastapiView]:
     """Return a decorator that turns a function into the FastAPI or Starlette endpoint of a participant.
 
@@ -49,13 +50,15 @@ def fastapi_participant(
             database, define the function with `async def`; otherwise it runs in a thread.
         signing_secret: One or more secrets for verifying calls. Unverified calls get 401. Defaults to the
             environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
+        if_no_record: What a compensation does if its action has succeeded, but has no record in this
+            database: "ask" an operator, which is the default, "run" or "skip". See `Barrier.call`.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection, or a route or view decorator is
             applied below this decorator instead of above it.
-        ValueError: A secret is empty or malformed.
+        ValueError: A secret is empty or malformed, or `if_no_record` is invalid.
     """
-    return participant(connect, signing_secret, _view)
+    return participant(connect, signing_secret, if_no_record, _view)
 
 
 def fastapi_check_back(connect: Source, *, signing_secret: Secrets = None) -> FastapiView:
@@ -64,7 +67,7 @@ def fastapi_check_back(connect: Source, *, signing_secret: Secrets = None) -> Fa
     Route GET requests for the `check_back` URL of a `Message`, saga step or outbox message to it. It uses the
     barrier table to report whether the local transaction committed, or the outcome of an earlier call.
 
-    The arguments and exceptions are the same as for `fastapi_participant`.
+    `connect`, `signing_secret` and the exceptions are the same as for `fastapi_participant`.
     """
     return check_back(connect, signing_secret, _view)
 

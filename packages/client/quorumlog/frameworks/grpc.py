@@ -17,9 +17,11 @@ import logging
 from base64 import b64decode
 from collections.abc import Callable, Coroutine, Mapping
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, NoReturn
 
 from .._protocol.grpc_calls import from_metadata
+from .._protocol.missing_records import IfNoRecord
 from .._protocol.payloads import as_text
 from .._protocol.signing import Secrets, VerifiedQuery, needs_verification, reject
 from ..barrier import REQUIRE_TRY
@@ -43,7 +45,11 @@ _RUNNING_TASKS: Final[set[asyncio.Task[Response]]] = set()
 
 
 def grpc_participant(
-    connect: Source, *, signing_secret: Secrets = None, require_try: bool = True
+    connect: Source,
+    *,
+    signing_secret: Secrets = None,
+    require_try: bool = True,
+    if_no_record: IfNoRecord = "ask",
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that turns a unary method of a grpcio servicer into a participant.
 
@@ -67,17 +73,18 @@ def grpc_participant(
             QUORUMLOG_SIGNING_SECRET, if it is set.
         require_try: Whether a TCC confirm is refused without its try, as it is by default. Pass False if the
             try has no barrier in the same database.
+        if_no_record: What a compensation does if its action has succeeded, but has no record in this
+            database: "ask" an operator, which is the default, "run" or "skip". See `Barrier.call`.
 
     Raises:
         TypeError: `connect` cannot give each call its own connection.
-        ValueError: A secret is empty or malformed.
+        ValueError: A secret is empty or malformed, or `if_no_record` is invalid.
     """
-    check_settings(connect, signing_secret)
+    check_settings(connect, signing_secret, if_no_record)
 
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
-        method = _method(
-            work, connect, signing_secret, inspect.iscoroutinefunction(work), require_try=require_try
-        )
+        invoke = partial(_Invocation, work, require_try=require_try, if_no_record=if_no_record)
+        method = _method(invoke, connect, signing_secret, inspect.iscoroutinefunction(work))
         copy_names(work, method)
         return method
 
@@ -105,7 +112,7 @@ def grpc_check_back(
         ValueError: A secret is empty or malformed.
     """
     check_settings(connect, signing_secret)
-    return _method(None, connect, signing_secret, asynchronous)
+    return _method(partial(_Invocation, None), connect, signing_secret, asynchronous)
 
 
 def grpc_signature_interceptor() -> Any:
@@ -178,24 +185,19 @@ def _capture_raw_request(handler: Any, details: Any) -> Any:
 
 
 def _method(
-    work: Callable[..., Any] | None,
-    connect: Source,
-    secrets: Secrets,
-    is_async: bool,
-    *,
-    require_try: bool = True,
+    invoke: Callable[..., _Invocation], connect: Source, secrets: Secrets, is_async: bool
 ) -> Callable[..., Any]:
-    """Return the method that runs `work`, or that answers check-backs if `work` is None."""
+    """Return a servicer's method. `invoke` wraps the arguments of each call."""
 
     def method(*args: Any) -> Any:
-        invocation = _Invocation(work, *args, require_try=require_try)
+        invocation = invoke(*args)
         try:
             return invocation.finish(invocation.call(secrets).respond(invocation.answer, connect, secrets))
         except (_Aborted, NotVerified) as error:
             return invocation.fail(error)
 
     async def method_on_loop(*args: Any) -> Any:
-        invocation = _Invocation(work, *args, require_try=require_try)
+        invocation = invoke(*args)
         try:
             responding = invocation.call(secrets).respond_on_loop(invocation.answer, connect, secrets)
             return invocation.finish(await _run_shielded(responding))
@@ -263,10 +265,18 @@ class _Context:
 class _Invocation:
     """One gRPC call, adapted to the HTTP-style `Call` and `Response`."""
 
-    def __init__(self, work: Callable[..., Any] | None, *args: Any, require_try: bool) -> None:
-        """Wrap a call. `args` are the servicer, if there is one, the request, and the context."""
+    def __init__(
+        self,
+        work: Callable[..., Any] | None,
+        *args: Any,
+        require_try: bool = True,
+        if_no_record: IfNoRecord = "ask",
+    ) -> None:
+        """Wrap a call. `args` are the servicer, if there is one, the request, and the context. Without
+        `work`, the call is a check-back."""
         self._work = work
         self._requires_try = require_try
+        self._if_no_record = if_no_record
         *self._servicer, self._request, self._context = args
         self._responses: dict[str, Any] = {}
         """The responses returned by the work, keyed by their recorded form."""
@@ -285,7 +295,7 @@ class _Invocation:
         if self._work is None:
             return answer_check_back(connect, call.query)
         query = call.query if self._requires_try else VerifiedQuery({**call.query, REQUIRE_TRY: "0"})
-        return answer_call(connect, self._run, query, b"")
+        return answer_call(connect, self._run, query, b"", if_no_record=self._if_no_record)
 
     def _run(self, handle: Any, _: Any) -> Any:
         assert self._work is not None

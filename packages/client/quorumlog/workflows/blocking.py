@@ -30,6 +30,7 @@ from typing import (
     overload,
 )
 
+from .._protocol.missing_records import IfNoRecord
 from ..acks import Ack
 from ..databases import InvalidUsage
 from ..databases.scopes import close_connections, current_application
@@ -111,6 +112,7 @@ class SyncRun:
             work: Callable[[Any, *Arguments], Result],
             *arguments: *Arguments,
             undo: Callable[..., object] | None = None,
+            if_no_record: IfNoRecord = "ask",
             timeout_s: float | None = None,
             retry: Retry = ...,
             name: str = "",

@@ -37,7 +37,7 @@ class Nondeterminism(Halted):
 
 
 class Held(Halted):
-    """A halt that only an operator can end: after a restore, or if the workflow's id was used before."""
+    """A halt that only an operator can end, as after a restore, or if the workflow's id was used before."""
 
 
 class Mutated(Held, Nondeterminism):

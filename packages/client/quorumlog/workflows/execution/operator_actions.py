@@ -1,10 +1,11 @@
-"""Operator requests in a workflow's journal: completing a step, or rewinding the workflow.
+"""Operator requests in a workflow's journal: completing a step, answering a barrier, or rewinding.
 
 `Execution` carries them out. See design/workflows.md for the design.
 """
 
 from collections.abc import Iterable, Sequence
 
+from ..._protocol import missing_records
 from ..._protocol.entries import OUTCOME_KINDS, Entry
 from ..._protocol.hints import tx_command
 from ..._protocol.holds import ROLLBACK_HELD
@@ -21,6 +22,8 @@ class OperatorActions:
         """The pending rewind request."""
         self.completions: dict[tuple[str, str], Entry] = {}
         """The latest request for each step id and operation."""
+        self._answers: dict[str, str] = {}
+        """The latest answer to a barrier's question for each step id, in the form that the barrier gets."""
         self.late_children: set[str] = set()
         """The workflows that the function reached after the rewind request. They must not be called."""
         self._earlier_runs: dict[str, list[Entry]] = {}
@@ -41,6 +44,8 @@ class OperatorActions:
             match entry.kind:
                 case "complete":
                     self.completions[entry.id, entry.type] = entry
+                case "retry" if entry.type == missing_records.ENTRY_TYPE:
+                    self._answers[entry.id] = missing_records.answer_to(entry.name, entry.data)
                 case "rewind":
                     self.rewind = entry
                 case "child" | "call" | "request" if self.rewind is not None:
@@ -48,6 +53,12 @@ class OperatorActions:
                 case "rewound":
                     self.rewind = None
                     self.late_children.clear()
+                    self._answers.clear()
+
+    def no_record(self, step_id: str) -> str:
+        """Return the value of `missing_records.PARAMETER` for the undo of a step that has succeeded."""
+        is_by_hand = (step_id, "action") in self.completions
+        return "" if is_by_hand else self._answers.get(step_id, missing_records.ASK)
 
     def reruns(self, step_id: str) -> int:
         return len(self._earlier_runs.get(step_id, ()))

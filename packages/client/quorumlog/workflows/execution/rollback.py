@@ -1,16 +1,19 @@
 """The rollback of a workflow: which steps are compensated, in which order, and with which results."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Coroutine
+from collections.abc import Callable, Container, Coroutine
 from math import inf
 from typing import Any
 
 from ..._protocol.entries import Entry
+from ..._protocol.missing_records import Question, question_in
+from ...errors import Refused
 from ..replay.identity import is_workflow_call, workflow_method
 from ..replay.outcomes import Ended
 from ..replay.scopes import Operation, Work
-from ..signals import Nondeterminism
+from ..signals import Held, Nondeterminism
 from .attempts import Attempts
+from .redeliveries import WITH_BARRIER
 from .state import ExecutionState
 
 type CancelChild = Callable[[str], Coroutine[Any, Any, Ended]]
@@ -143,9 +146,14 @@ class Rollback:
         undo = work.undo
         assert undo is not None
 
-        def action() -> Awaitable[Any]:
+        async def action() -> Any:
             self.check(operation, data, is_done=is_done)
-            return undo(data, is_done)
+            try:
+                return await undo(data, is_done, execution.actions.no_record(operation.id) if is_done else "")
+            except Refused as refusal:
+                if operation.entry.type in WITH_BARRIER and (question := question_in(str(refusal))):
+                    raise Held(Question(operation.id, question).reason) from None
+                raise
 
         await execution.until(lambda: not execution.is_stopping)
         self._start(Attempts(execution, operation, Work(action)))

@@ -12,8 +12,10 @@ from types import CellType
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from ..._protocol import missing_records
 from ..._protocol.answers import UNCLEAR, UNCLEAR_ADVICE
 from ..._protocol.entries import Entry
+from ..._protocol.missing_records import IfNoRecord
 from ..._protocol.redaction import redact, redact_url, secrets_of
 from ...barrier import ACTION_DONE, Barrier, Json, create_table, is_missing_table
 from ...databases import Source, use
@@ -72,24 +74,30 @@ class Step(NamedTuple):
         work: Callable[..., Any],
         arguments: Sequence[Any],
         undo: Callable[..., Any] | None,
+        if_no_record: IfNoRecord,
     ) -> tuple[Entry, Work]:
-        entry, base = self._build_step("transaction", work, arguments, undo, partial(self._transact, connect))
+        transact = partial(self._transact, connect, if_no_record)
+        entry, base = self._build_step("transaction", work, arguments, undo, transact)
 
         def look_up() -> Awaitable[object]:
             barrier = self._barrier(entry, "action", action_done=True)
-            return self._transact(connect, lambda _: None, barrier, UNKNOWN)
+            return transact(lambda _: None, barrier, UNKNOWN)
 
         return entry, base._replace(look_up=look_up)
 
-    def _barrier(self, entry: Entry, op: str, *, action_done: bool = False) -> Callable[[], Barrier]:
+    def _barrier(
+        self, entry: Entry, op: str, *, action_done: bool = False, no_record: str = ""
+    ) -> Callable[[], Barrier]:
         """Return a function that creates the barrier of a step's action or compensation."""
-        return partial(Barrier._from_parameters, self._parameters(entry, op, action_done=action_done))
+        params = self._parameters(entry, op, action_done=action_done, no_record=no_record)
+        return partial(Barrier._from_parameters, params)
 
-    def _parameters(self, entry: Entry, op: str, *, action_done: bool) -> dict[str, str]:
+    def _parameters(self, entry: Entry, op: str, *, action_done: bool, no_record: str) -> dict[str, str]:
         """Return the query parameters that identify a step's action or compensation to a barrier."""
         execution = self.execution
         params = {"gid": execution.gid, "trans_type": KIND, "branch_id": execution.branch_id(entry), "op": op}
         params |= {ACTION_DONE: "1"} if action_done else {}
+        params |= {missing_records.PARAMETER: no_record} if no_record else {}
         params |= execution.lost_steps.parameters(entry)
         return params | execution.redelivery.parameters(execution.replay.operations.get(self.id), op)
 
@@ -121,8 +129,8 @@ class Step(NamedTuple):
             if kind == "step" and wants_result(undo):
                 invocation.keep_result(returns)
 
-        def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
-            barrier = self._barrier(entry, "compensate", action_done=is_done)()
+        def compensate(undo: Callable[..., Any], data: str, is_done: bool, no_record: str) -> Awaitable[Any]:
+            barrier = self._barrier(entry, "compensate", action_done=is_done, no_record=no_record)()
             args = undo_arguments(function, undo, invocation.arguments_for(undo))
             rollback = self.execution.replay.rollback
             reason = RERUN if rollback is None else rollback.data
@@ -148,12 +156,17 @@ class Step(NamedTuple):
         return entry, Work(invocation, returns, compensation, False, options.retry, options.timeout_s)
 
     async def _transact(
-        self, connect: Source, work: Callable[[Any], Any], barrier: Callable[[], Barrier], returns: Any
+        self,
+        connect: Source,
+        if_no_record: IfNoRecord,
+        work: Callable[[Any], Any],
+        barrier: Callable[[], Barrier],
+        returns: Any,
     ) -> Any:
         call = self.execution.environment.call
 
         def apply() -> Any:
-            return use(connect, lambda database: barrier().call_on(database, work, returns))
+            return use(connect, lambda database: barrier().call_on(database, work, returns, if_no_record))
 
         with transaction():
             try:
@@ -171,8 +184,8 @@ class Step(NamedTuple):
         identity = (name, NAMED) if name else (_strip_query(url), "")
         entry = Entry("begun", self.id, "post", *identity, undo=undo and _strip_query(undo))
 
-        async def call(url: str, op: str, *, action_done: bool = False) -> Json:
-            params = self._parameters(entry, op, action_done=action_done)
+        async def call(url: str, op: str, *, action_done: bool = False, no_record: str = "") -> Json:
+            params = self._parameters(entry, op, action_done=action_done, no_record=no_record)
             assert self.execution.definition is not None
             headers = self.execution.definition.headers.headers_for(url)
             reply = await self.execution.environment.post(url, params, content, timeout_s, headers)
@@ -196,8 +209,8 @@ class Step(NamedTuple):
             except InvalidValue as error:
                 raise NotStorable(f"the call succeeded, but its response is {error}") from None
 
-        def compensate(data: str, is_done: bool) -> Awaitable[Any]:
-            return call(undo, "compensate", action_done=is_done)
+        def compensate(data: str, is_done: bool, no_record: str) -> Awaitable[Any]:
+            return call(undo, "compensate", action_done=is_done, no_record=no_record)
 
         action = partial(call, url, "action")
         look_up = partial(action, action_done=True)
