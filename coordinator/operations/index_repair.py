@@ -19,6 +19,7 @@ from itertools import batched
 from operator import attrgetter
 from typing import Final
 
+from coordinator.clocks.clock import EXTRAPOLATION_MS_MAX
 from coordinator.errors import Unreadable
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.models import MODELS
@@ -122,7 +123,7 @@ class IndexRepair:
 
 
 async def estimated_clock(kv: KV, unix_ms: int) -> int:
-    """Estimate the clock after its record was lost; 0 if no transaction is unfinished.
+    """Estimate the clock after its record was lost; 0 if no unfinished transaction shows that it has run.
 
     Restarting at 0 would delay every timer by the clock's former value. Instead, assume that the clock has
     been running since the newest unfinished transaction began.
@@ -135,4 +136,6 @@ async def estimated_clock(kv: KV, unix_ms: int) -> int:
                     newest.append((stored.transaction.began, stored.transaction.created_unix_ms))
                     break
     began, created_unix_ms = max(newest, default=(0, unix_ms))
+    if began <= EXTRAPOLATION_MS_MAX:  # the first transactions may precede the first record of the clock
+        return 0
     return began + max(unix_ms - created_unix_ms, 0)

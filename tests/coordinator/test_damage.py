@@ -9,10 +9,12 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from coordinator import runtime
 from coordinator.api.app import Settings, api_routes
 from coordinator.api.messages import Request
 from coordinator.attention.alerts import Alerts, Recipient
 from coordinator.errors import NotFound, Unreadable
+from coordinator.operations.index_repair import estimated_clock
 from coordinator.storage import checked_kv, encoding, journals, keys, schema, workflows
 from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.packing import is_packed, pack
@@ -442,6 +444,26 @@ async def test_the_expiry_of_a_deleted_tombstone_spares_the_next_transaction_wit
         world.disk.write(Write(puts={keys.timed_key(keys.FORGET, world.living.deps.unix_ms(), "g"): b""}))
         await asyncio.sleep(11)
         assert (await world.client.get("g")).status is Status.PREPARED
+
+
+@virtually
+async def test_a_clock_that_is_not_stored_yet_is_not_estimated_from_a_wall_clock():
+    async with World() as world:
+        await world.client.prepare(tcc(timeout_to_fail_s=30))
+        assert await estimated_clock(world.living.coordinator.kv, world.living.deps.unix_ms() + 10**7) == 0
+
+
+@virtually
+async def test_a_clock_that_arrives_during_its_estimate_wins(monkeypatch):
+    async def estimate_while_catching_up(*_):
+        world.disk.write(Write(puts={keys.CLOCK: b"20000"}))
+        await asyncio.sleep(0.1)
+        return 10**7
+
+    monkeypatch.setattr(runtime, "estimated_clock", estimate_while_catching_up)
+    async with (world := World()):
+        await asyncio.sleep(1)
+        assert 20_000 <= world.living.deps.clock.now() < 30_000
 
 
 @virtually
