@@ -170,16 +170,17 @@ class Relay:
             await self._running
 
     def __enter__(self) -> Self:
-        loop, thread = start_loop("outbox")
+        loop, self._thread = start_loop("outbox")
         self._exit = ExitStack()
-        self._exit.callback(thread.join)
+        self._exit.callback(self._thread.join)
         self._exit.callback(loop.call_soon_threadsafe, loop.stop)
         asyncio.run_coroutine_threadsafe(self.__aenter__(), loop).result()
         self._exit.callback(lambda: asyncio.run_coroutine_threadsafe(self.__aexit__(), loop).result())
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._exit.close()
+        if self._thread.is_alive():  # a forked child has no such thread to wait for
+            self._exit.close()
 
     def serve(self) -> None:
         """Run on a new event loop until SIGINT or SIGTERM, and then finish the deliveries in flight."""
