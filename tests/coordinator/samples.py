@@ -54,6 +54,8 @@ FULL = Transaction(
             ended_unix_ms=1,
             is_write_ahead=True,
             repair="done",
+            question="01-5f3a9c2e",
+            answer="skip",
         )
     },
     query_prepared="http://b/",

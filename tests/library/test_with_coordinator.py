@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coordinator.api import dtm
-from coordinator.transaction import CallKey
+from coordinator.transaction import CallKey, Operator
 from quorumlog import (
     AlreadyCommitted,
     Found,
@@ -61,7 +61,7 @@ async def test_a_saga_that_is_still_being_rolled_back(town: Town, monkeypatch: p
     assert town.bank.balance() == START - 30
 
 
-async def test_only_a_step_that_is_done_is_compensated_without_a_record(town: Town) -> None:
+async def test_without_a_record_only_a_step_done_by_hand_is_compensated_unasked(town: Town) -> None:
     """The first action has no barrier, the second is done by hand, and the third never arrives."""
     saga, nowhere, give = Saga(gid="g"), f"{town.url}/nowhere", f"{town.url}/give"
     for action, amount in ((f"{town.url}/unguarded", 1), (nowhere, 2), (nowhere, 4)):
@@ -71,6 +71,10 @@ async def test_only_a_step_that_is_done_is_compensated_without_a_record(town: To
     await town.coordinator.repair("g", CallKey("02", "action"), "done", "ada", "by hand")
     await town.wait_for_failure("g", CallKey("03", "action"))
     await town.coordinator.roll_back("g", "ada")
+    await town.wait_for_failure("g", CallKey("01", "compensate"))
+    assert town.bank.balance() == START + 2
+    [question] = (await town.coordinator.get("g")).questions()
+    await town.coordinator.answer("g", question, "run", Operator("ada"))
     assert not (await town.coordinator.wait("g", 60)).may_be_committed
     assert town.bank.balance() == START + 1 + 2
 

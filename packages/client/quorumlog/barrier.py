@@ -153,6 +153,15 @@ class Barrier:
     order, so a compensation must keep the same order as its action.
     """
 
+    # Only a query sets these.
+    _no_record = ""
+    _tolerates_missing_try = False
+    _can_look_up = False
+    _restored_unix_s = 0
+    _step_label = ""
+    _list_before_unix_s = 0
+    _is_list_only = False
+
     def __init__(
         self,
         gid: str,
@@ -202,15 +211,7 @@ class Barrier:
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
-        self._no_record = ""
-        """The query parameter `missing_records.PARAMETER`."""
         self._requires_try = require_try
-        self._tolerates_missing_try = False
-        self._can_look_up = False
-        self._restored_unix_s = 0
-        self._step_label = ""
-        self._list_before_unix_s = 0
-        self._is_list_only = False
         self.earlier_digest = ""
         """Internal: the digest of an earlier attempt with different payloads, if its work is not undone."""
         self._use_count = 0
@@ -258,8 +259,8 @@ class Barrier:
             times_digest=parameter(query, redeliveries.TIMES_PARAMETER),
         )
         if op == "confirm" and barrier._digest:
-            # A block that a release up to 0.13.0 has stored may rely on a try without a barrier. Its confirm
-            # has a digest like all of our coordinator's, but neither parameter.
+            # A block that one of the releases 0.7.0 to 0.13.0 has stored may rely on a try without a barrier.
+            # Its confirm has a digest, but neither parameter.
             names = REQUIRE_TRY, redeliveries.NEEDS_TRY_PARAMETER
             barrier._tolerates_missing_try = not any(parameter(query, name) for name in names)
         barrier._no_record = parameter(query, missing_records.PARAMETER)

@@ -11,7 +11,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from quorumlog import Coordinator, Message, Run, Saga, Tcc, Workflows, sign_call
+from quorumlog import Coordinator, Message, Refused, Run, Saga, Tcc, Workflows, sign_call
+from quorumlog._protocol.missing_records import Question
 from quorumlog._protocol.signing import SECRET_VARIABLE
 from tests.compatibility.upgrades.shop import Shop
 from tests.support.cluster.cluster import wait_until
@@ -78,6 +79,22 @@ class Till(Shop):
 
     def release_held_calls(self) -> None:
         Path(f"{self.database}.released").touch()
+
+    async def answer_question(self, gid: str, answer: str) -> None:
+        """Wait until a barrier has found no record of an action, and answer it."""
+        url = f"{self.urls[0]}/v1/transactions/{gid}"
+
+        async def is_answered() -> bool:
+            async with aiohttp.request("GET", url) as response:
+                question = Question.from_reason((await response.json())["attention"])
+            if question is None:
+                return False
+            assert self.effects(gid) == []
+            query = {"step": question.step, "question": question.id, "answer": answer, "reason": "checked"}
+            async with aiohttp.request("POST", f"{url}/answer", params=query) as response:
+                return response.status == 200  # not while an attempt is in flight
+
+        await wait_until(is_answered, f"{gid} is answered", poll_s=0.2)
 
     def refunded_saga(self, gid: str) -> Saga:
         """Return a saga whose first action leaves no row in the barrier, and whose second is refused."""
@@ -153,12 +170,52 @@ async def test_open_sagas_and_blocks_end_well(tmp_path: Path, monkeypatch: pytes
             await undecided.aclose()
             assert await ends_with("undecided") == ["confirm"]
             for release in ("old", "new"):
+                await till.answer_question(f"{release}-saga", "run")
                 assert await ends_with(f"{release}-saga") == ["compensate"]
                 assert await ends_with(f"{release}-block") == ["try", "confirm"]
             await check_needs_try("all-new")
 
         calls = set(till.query("SELECT * FROM call"))
         assert len(calls) == len({call[:3] for call in calls}), "each call has one webhook-id"
+
+
+async def test_a_barrier_asks_only_once_its_library_and_its_caller_are_upgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The actions leave no row. Each workflow stays open while the members and the library change."""
+    monkeypatch.setenv(SECRET_VARIABLE, SECRET)
+    with Till(tmp_path) as till:
+        till.start()
+        await till.wait_listening()
+        till.release_held_calls()
+        flows = Workflows("till", ",".join(till.urls))
+
+        @flows.workflow
+        async def order(run: Run) -> None:
+            await run.post(till.plain, undo=till.book)
+            await run.event("refused")
+            raise Refused("sold out")
+
+        async def has_ended(gid: str) -> bool:
+            return (await client.find(gid)).status == "failed"
+
+        async def refund(gid: str, answer: str = "") -> list[str]:
+            await (order.send(gid, "refused") if "order" in gid else client.submit(till.refunded_saga(gid)))
+            if answer:
+                await till.answer_question(gid, answer)
+            await wait_until(lambda: has_ended(gid), f"{gid} has ended", poll_s=0.2)
+            return till.effects(gid)
+
+        async with Coordinator(",".join(till.urls), timeout_s=120) as client, flows:
+            await till.deploy("new")
+            for gid in ("order-old-library", "order-all-new"):
+                await order.start(gid)
+            assert await refund("old-members") == ["compensate"]
+            await till.deploy("old")
+            await till.roll("new")
+            assert await refund("old-library") == await refund("order-old-library") == ["compensate"]
+            await till.deploy("new")
+            assert await refund("all-new", "skip") == await refund("order-all-new", "skip") == []
 
 
 async def test_either_library_recognizes_the_rows_of_the_other(

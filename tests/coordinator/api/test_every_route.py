@@ -70,6 +70,7 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
         yield f"POST /v1/transactions/{gid}/{action}&reason=r", None
     yield f"POST /v1/transactions/{gid}/release?reason=r", None
     yield f"POST /v1/transactions/{gid}/accept?reason=r", None
+    yield f"POST /v1/transactions/{gid}/answer?step=01/compensate&question=01&answer=run&reason=r", None
     for query in f"id={gid}", "type=tcc", "service=shop&dry_run=true":
         yield f"POST /v1/purge?{query}", None
     for how in "resetNextCronTime", "forceStop":
