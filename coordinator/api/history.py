@@ -125,13 +125,16 @@ class _View:
             yield _wait("slot", self._inspection.function)
         elif not (location.process or location.waits_for):
             yield _wait("worker", self._inspection.function)
-        for step in open_steps(self._inspection.history.steps):
+        steps = self._inspection.history.steps
+        posts = {step.key.branch_id for step in steps if step.type == "post"}
+        for step in open_steps(steps):
             if step.state is State.WAITING:
                 kind = "timer" if step.type == "sleep" else step.type
                 blocked_by = location.blocked_by if kind == "lock" else ()
                 yield _wait(kind, step.name, step.key, step.until, blocked_by)
             elif step.failures:
-                yield _wait("retry", redact(step.name), step.key, step.failures[-1].retry_unix_ms)
+                retry = _wait("retry", redact(step.name), step.key, step.failures[-1].retry_unix_ms)
+                yield retry | {"may_wait_for_probe": bool(location.process) and step.key.branch_id in posts}
             # `as_finished` waits for its branches, which have steps of their own.
             elif step.type != "order" and step.child not in running_children:
                 yield _wait("step", redact(step.name), step.key)

@@ -12,6 +12,9 @@ A transaction that gets no slot joins the wait queue of the route, which holds o
 payloads. When the transaction is dequeued, a slot is reserved for it and `on_dequeue` is called, after which
 it calls `admit` again. It can also leave the queue by calling `admit` with other URLs, or with none.
 
+A queue is served in order of arrival. Once a breaker has blocked it, `quorumlog._protocol.turns` chooses
+instead, until the queue is empty.
+
 When a breaker closes, its backlog drains only as fast as this process can keep up (`Throttle`). Each new
 arrival lets one more transaction bypass the throttle, so the queue shrinks even if the process is busy.
 
@@ -23,7 +26,8 @@ import asyncio
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from math import inf
 from typing import Final
 
 from coordinator.participants.connections import calls_max
@@ -32,7 +36,8 @@ from coordinator.participants.reported_breaker import FAILURE_EXPIRY_S, Clocks, 
 from coordinator.participants.reports import Participant
 from coordinator.participants.target import address_and_route, address_of
 from coordinator.transaction import Result
-from quorumlog._protocol.circuit_breaker import INITIAL_LIMIT, ConcurrencyLimit
+from quorumlog._protocol.circuit_breaker import BYPASS, INITIAL_LIMIT, ConcurrencyLimit
+from quorumlog._protocol.turns import OVERDUE_INTERVAL_S, TIMER_S_MIN, Turns
 
 THROTTLE_INTERVAL_S: Final = 0.01
 LOOP_LAG_S_MAX: Final = 0.0003
@@ -108,14 +113,17 @@ class _Route:
         self.address = address
         self.limit = ConcurrencyLimit(INITIAL_LIMIT, CONCURRENT_CALLS_MAX // 2)
         self.breaker = ReportedBreaker(clocks, self.limit)
-        self.queue: dict[str, None] = {}
-        """The waiting transactions, in order of arrival."""
+        self.queue: dict[str, str] = {}
+        """The waiting transactions, in order of arrival, with the URL that each waits for."""
+        self.turns = Turns[str](clocks.now)
+        """The same transactions while `has_backlog`, and otherwise empty."""
         self.decisions: dict[str, None] = {}
         """The queued transactions that have priority (`are_decisions` in `Admission.admit`)."""
+        self.has_probed_decision = False
         self.reserved: dict[str, Slot] = {}
         """Slots held for dequeued transactions, until they ask again."""
         self.timer: asyncio.TimerHandle | None = None
-        """Set while the queue waits for an open breaker to become half-open."""
+        """Fires when an open breaker becomes half-open, or an overdue call may start."""
         self.has_backlog = False
         """Whether the queue was blocked by an open breaker, and has not been empty since."""
         self.credits = 0
@@ -130,6 +138,27 @@ class _Route:
         """Whether transactions are queued purely for lack of slots, as no breaker has ever opened."""
         return bool(self.queue) and not (self.breaker.has_opened or self.address.breaker.has_opened)
 
+    @property
+    def is_down(self) -> bool:
+        return not (self.breaker.is_closed and self.address.breaker.is_closed)
+
+    def choose(self) -> str:
+        """Return the transaction that gets the next slot, or makes the next probe."""
+        if not self.has_backlog:
+            return next(iter(self.decisions or self.queue))
+        decision = next(iter(self.decisions), None) if len(self.decisions) < len(self.queue) else None
+        if not self.is_down:
+            return self.turns.choose_next(decision)
+        # Decisions get only every second probe, since their own URL may be the one that is down.
+        self.has_probed_decision = decision is not None and not self.has_probed_decision
+        return decision if decision and self.has_probed_decision else self.turns.choose_probe()
+
+    def remove(self, gid: str) -> None:
+        self.queue.pop(gid, None)
+        self.decisions.pop(gid, None)
+        if self.has_backlog:
+            self.turns.leave(gid)
+
     def open_for_s(self) -> float:
         """Return how much longer the breaker of the route or of its address stays open."""
         breaker, address_breaker = self.breaker, self.address.breaker
@@ -141,12 +170,16 @@ class _Route:
 class Slot:
     """A permit for one call, held until `release`."""
 
-    __slots__ = ("_generations", "_owner", "_route")
+    __slots__ = ("_generations", "_owner", "_route", "url")
 
-    def __init__(self, owner: Admission, route: _Route) -> None:
+    def __init__(self, owner: Admission, route: _Route, url: str, is_overdue: bool) -> None:
         self._owner: Admission | None = owner
         self._route = route
-        self._generations = (route.address.limit.acquire(), route.limit.acquire())
+        self.url = url
+        if is_overdue:
+            self._generations = (route.address.limit.bypass(), route.limit.bypass())
+        else:
+            self._generations = (route.address.limit.acquire(), route.limit.acquire())
 
     def release(self, answer: Answer | None = None, timeout_s: float = 0.0) -> None:
         """Return the slot, and record the call's answer and timeout. `answer` is None if the call was not
@@ -165,6 +198,13 @@ class Slot:
                 if counts_for_address:
                     address.breaker.record_failure(answer.detail)
             elif answer.result in _FAILURES or answer.result in _VALID_RESPONSES:
+                if route.breaker.has_opened or address.breaker.has_opened:
+                    if has_failed:
+                        route.turns.record_failure(self.url)
+                    else:
+                        route.turns.record_success(self.url, ends_outage=route.is_down)
+                    if self._generations[1] == BYPASS:
+                        counts_for_address, counts_for_route = True, not has_failed
                 if counts_for_address:  # it accepted the connection; latency counts against the route only
                     address.breaker.record_success(0.0, timeout_s)
                 if counts_for_route and has_failed:
@@ -192,8 +232,9 @@ class Admission:
         self._addresses: dict[str, _Address] = {}
         self._routes: dict[str, _Route] = {}
         """The routes, least recently used first."""
-        self._queued_at: dict[str, dict[_Route, None]] = {}
-        """For each transaction, the routes where it is queued or has a reserved slot."""
+        self._queued_at: dict[str, dict[_Route, float | None]] = {}
+        """For each transaction, the routes where it is queued or has a reserved slot. Behind a backlog, each
+        has the time since which the transaction has had a call waiting there."""
         self._starved: dict[_Route, None] = {}
         """Routes whose queue waits for slots that calls to other routes hold."""
         self._throttled: dict[_Route, None] = {}
@@ -202,27 +243,39 @@ class Admission:
         self.on_dequeue: Callable[[str], None] = lambda gid: None
         """Called with the id of a transaction when a slot is reserved for it. It must then call `admit`."""
 
-    def admit(self, gid: str, urls: Sequence[str], *, are_decisions: bool = False) -> list[Slot | None]:
+    def admit(
+        self,
+        gid: str,
+        urls: Sequence[str],
+        *,
+        are_decisions: bool = False,
+        late_s: Mapping[str, float] | None = None,
+    ) -> list[Slot | None]:
         """Return a slot for each call that may start now, and None for the others. The transaction is queued
         for those others, and leaves every other queue.
 
         `are_decisions` marks commit or rollback calls, which release resources such as locks at the
         participant. They are dequeued first, because other calls may fail until those resources are free.
+
+        The transaction waits with the first of its calls for each route, so list the oldest first. `late_s`
+        has the URLs of retries, with the time since each became due.
         """
         previous = self._queued_at.pop(gid, {})
-        waits: dict[_Route, None] = {}
+        waits: dict[_Route, str] = {}
         slots: list[Slot | None] = []
         for url in urls:
             route = self._route(url)
-            slot = None if route in waits else self._try_acquire(gid, route)
+            slot = None if route in waits else self._try_acquire(gid, route, url)
             if slot is None:
-                waits[route] = None
+                waits.setdefault(route, url)
             slots.append(slot)
         if waits:
-            self._queued_at[gid] = waits
-        for route in waits:
+            self._queued_at[gid] = {route: previous.get(route) for route in waits}
+        for route, url in waits.items():
             route.credits += gid not in route.queue
-            route.queue.setdefault(gid)
+            route.queue[gid] = url
+            if route.has_backlog or route.is_down:
+                self._join_backlog(gid, route, (late_s or {}).get(url))
             if are_decisions:
                 route.decisions.setdefault(gid)
             self._serve(route)
@@ -237,10 +290,10 @@ class Admission:
         if queued_at is None:
             if route.is_saturated:
                 self._queued_at[gid] = {route: None}
-                route.queue[gid] = None
+                route.queue[gid] = url
                 return None
             if not (route.queue or route.open_for_s()) and self._has_capacity(route):
-                return self._take(route)
+                return self._take(route, url)
         elif len(queued_at) == 1 and gid in route.reserved:
             del self._queued_at[gid]
             return route.reserved.pop(gid)
@@ -331,22 +384,38 @@ class Admission:
         if not route.address.routes:
             del self._addresses[address_of(route.name)]
 
-    def _try_acquire(self, gid: str, route: _Route) -> Slot | None:
+    def _try_acquire(self, gid: str, route: _Route, url: str) -> Slot | None:
         """Return the slot reserved for this transaction, or a free one if no other transaction is queued."""
         if slot := route.reserved.pop(gid, None):
+            slot.url = url
             return slot
         others = route.queue and len(route.queue) - (gid in route.queue)
         if others or route.open_for_s() or not self._has_capacity(route):
             return None
-        return self._take(route)
+        return self._take(route, url)
 
-    def _take(self, route: _Route) -> Slot:
+    def _take(self, route: _Route, url: str, is_overdue: bool = False) -> Slot:
         self._free -= 1
-        return Slot(self, route)
+        return Slot(self, route, url, is_overdue)
+
+    def _begin_backlog(self, route: _Route) -> None:
+        route.has_backlog = True
+        for gid, url in route.queue.items():
+            route.turns.join(gid, url, self._clocks.now(), is_new=False)
+
+    def _join_backlog(self, gid: str, route: _Route, late_s: float | None) -> None:
+        """Let a queued transaction wait for its turn. `late_s` is None unless its call is a retry."""
+        if not route.has_backlog:
+            self._begin_backlog(route)
+        now_s, since_s = self._clocks.now(), self._queued_at[gid][route]
+        since_s = self._queued_at[gid][route] = now_s if since_s is None else since_s
+        due_s = since_s if late_s is None else now_s - late_s
+        url = route.queue[gid]
+        # The first attempts for one URL keep their order of arrival.
+        route.turns.join(gid, url, due_s, is_new=late_s is None and not route.turns.has_url(url))
 
     def _leave(self, gid: str, route: _Route) -> None:
-        route.queue.pop(gid, None)
-        route.decisions.pop(gid, None)
+        route.remove(gid)
         if slot := route.reserved.pop(gid, None):
             slot.release()
 
@@ -363,28 +432,44 @@ class Admission:
         return route.limit.in_flight >= CONCURRENT_CALLS_MAX - at_address or at_address >= self._free
 
     def _serve(self, route: _Route) -> None:
-        """Dequeue transactions from the head of the queue while there are slots for them."""
+        """Dequeue transactions while there are slots for them."""
         while route.queue:
             if open_s := route.open_for_s():
-                route.has_backlog, route.credits = True, 0
-                if route.timer is None:
-                    route.timer = asyncio.get_running_loop().call_later(open_s, self._serve_half_open, route)
+                route.credits = 0
+                self._serve_overdue(route, open_s)
                 return
             if not self._has_capacity(route):
                 if self._is_at_bulkhead(route) or not route.address.limit.has_capacity():
                     self._starved[route] = None
+                if route.has_backlog and route.is_down:  # the probe may hang
+                    self._serve_overdue(route, inf)
                 return
             if route.credits:
                 route.credits -= 1
             elif route.has_backlog and not self._throttle.take():
                 self._throttled[route] = None
                 return
-            gid = next(iter(route.decisions or route.queue))
-            del route.queue[gid]
-            route.decisions.pop(gid, None)
-            route.reserved[gid] = self._take(route)
-            self.on_dequeue(gid)
+            self._dequeue(route.choose(), route)
         route.has_backlog, route.credits = False, 0
+
+    def _serve_overdue(self, route: _Route, open_s: float) -> None:
+        """Let an overdue call bypass the breaker, which stays open for `open_s`, and set the timer."""
+        if not route.has_backlog:
+            self._begin_backlog(route)
+        is_full = (
+            route.limit.is_at_maximum or route.address.limit.is_at_maximum or self._is_at_bulkhead(route)
+        )
+        if not (is_full or route.turns.overdue_in_s()):
+            self._dequeue(route.turns.choose_overdue(), route, is_overdue=True)
+        if route.timer is not None:
+            route.timer.cancel()
+        if (pause_s := min(open_s, route.turns.overdue_in_s() or OVERDUE_INTERVAL_S)) < inf:
+            route.timer = asyncio.get_running_loop().call_later(max(pause_s, TIMER_S_MIN), self._serve, route)
+
+    def _dequeue(self, gid: str, route: _Route, *, is_overdue: bool = False) -> None:
+        route.reserved[gid] = self._take(route, route.queue[gid], is_overdue)
+        route.remove(gid)
+        self.on_dequeue(gid)
 
     def _serve_starved(self) -> None:
         for _ in range(min(len(self._starved), QUEUES_SERVED_MAX)):
@@ -397,7 +482,3 @@ class Admission:
         self._throttled.clear()
         for route in routes[1:] + routes[:1]:  # round-robin
             self._serve(route)
-
-    def _serve_half_open(self, route: _Route) -> None:
-        route.timer = None
-        self._serve(route)

@@ -30,6 +30,9 @@ class ReportedBreaker(CircuitBreaker):
         self._failing_since_unix_ms = self._open_until_unix_ms = 0
         self._is_remote = False
         """Whether only other executors have seen the failures. This one does not report them back."""
+        self._reported_since_unix_ms = self._disproved_since_unix_ms = 0
+        """The start of the outage that another executor reported last, and of one during which a call of this
+        executor has succeeded. That report no longer counts: the other's calls may be for another tenant."""
 
     @property
     def is_failing(self) -> bool:
@@ -46,7 +49,7 @@ class ReportedBreaker(CircuitBreaker):
         return Participant(*state, self._reason, self._failing_since_unix_ms, self._open_until_unix_ms)
 
     def record_success(self, latency_s: float, timeout_s: float) -> None:
-        self._is_remote = False
+        self._is_remote, self._disproved_since_unix_ms = False, self._reported_since_unix_ms
         super().record_success(latency_s, timeout_s)
 
     def record_failure(self, reason: str) -> None:
@@ -70,7 +73,9 @@ class ReportedBreaker(CircuitBreaker):
                 self._failures, self._reason, self._limit.value = 0, "", INITIAL_LIMIT
                 self.end_backoff()
             return was_remote
-        if self._is_remote or not self._reason:
+        self._reported_since_unix_ms = failing.failing_since_unix_ms
+        is_disproved = self._reported_since_unix_ms == self._disproved_since_unix_ms
+        if self._is_remote or not (self._reason or is_disproved):
             self.inherit(failing)
             self._is_remote = True
         return False

@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import groupby
 from typing import Final
 
@@ -82,6 +82,8 @@ def _split_json(text: str) -> list[str]:
 def _wait_text(wait: Json, now: datetime) -> str:
     kind, name = wait["type"], short(wait["name"] or "")
     due = until(parse_time(wait["until"]), now) if wait["until"] else ""
+    if due and wait.get("may_wait_for_probe") and (late := now - parse_time(wait["until"])) > timedelta():
+        due = f"which waits for a probe, or is running (due for {duration(late.total_seconds())})"
     timeout = f", which times out {due}" if due else ", without a timeout"
     texts = {
         "retry": f"the next attempt of {name}" + (due and f", {due}"),

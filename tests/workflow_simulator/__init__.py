@@ -13,5 +13,7 @@
     history.py      what has happened; checks.py and replays.py judge it
     plants.py       bugs that the simulator must find
 
+test_tenants.py runs the same cluster and workers while one of two tenants stays down.
+
 `python -m tests.workflow_simulator --help` says how to run it.
 """

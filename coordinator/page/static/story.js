@@ -3,7 +3,7 @@
 import { get, pathOf } from "./api.js";
 import { $, badge, code, counted, disclosure, fill, fillFacts, fillTable, joined, link, make, minor, urgent } from "./dom.js";
 import { commitWarning, statusBadge } from "./explain.js";
-import { clock, duration, until } from "./time.js";
+import { clock, duration, until, whenAttempted } from "./time.js";
 
 const STEPS_PAGE = 100;
 const VALUE_CHARACTERS_MAX = 160; // a longer value is folded
@@ -55,7 +55,7 @@ export function showPayloads({ gid, payloads, values_hidden: isHidden }) {
 
 /** Return a line for each thing that keeps the workflow from going on. */
 export function describeWaits({ waits, service }) {
-  const lines = waits.map(({ type, name, step, op, until: deadline, behind }) => {
+  const lines = waits.map(({ type, name, step, op, until: deadline, behind, may_wait_for_probe: mayWait }) => {
     const time = deadline ? `${clock(deadline)}, ${until(deadline)}` : "";
     const what = `${op === "compensate" ? "the compensation of " : ""}step ${step}, ${name}`;
     const words = {
@@ -64,7 +64,7 @@ export function describeWaits({ waits, service }) {
       timer: [`the end of a sleep, at ${time}`],
       lock: ["the lock ", code(name), behind.length ? ", behind " : "", ...joined(behind.map((tx) => link({ tx }, tx)))],
       child: ["its child ", link({ tx: name }, name)],
-      retry: [`the next attempt of ${what}`, time && ` (${until(deadline)})`],
+      retry: [`the next attempt of ${what}`, time && ` (${whenAttempted(deadline, mayWait)})`],
       step: [what],
       slot: [`its turn under the concurrency or rate limit of ${name}`],
       worker: [link({ view: "workers" }, "a worker"), ` of ${service} that can run ${name}`],

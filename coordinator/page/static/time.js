@@ -27,6 +27,11 @@ export function until(time) {
   return left > 0 ? `in ${duration(Math.ceil(left / 1000) * 1000)}` : "now";
 }
 
+/** Say when a call is attempted next. One that a circuit breaker may hold is not simply due "now". */
+export function whenAttempted(time, mayWaitForProbe) {
+  return mayWaitForProbe && Date.parse(time) < now ? "waits for a probe, or is running" : until(time);
+}
+
 export function clock(time, withMs = false) {
   const date = new Date(time);
   const text = date.toTimeString().slice(0, 8);

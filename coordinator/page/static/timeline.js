@@ -2,7 +2,7 @@
 
 import { $, fill, make } from "./dom.js";
 import { isOver, stepName } from "./explain.js";
-import { clock, duration, now, until } from "./time.js";
+import { clock, duration, now, whenAttempted } from "./time.js";
 
 // The kinds of bars, each with its sign and its meaning. The kind is also the class of its colour.
 const KINDS = {
@@ -40,9 +40,9 @@ function bar(kind, start, end, what) {
 /** It is placed a moment earlier, so that the label widens the gap before a call, and not the call's bar. */
 const flag = (time, text) => ({ kind: "flag", start: time - 1, end: time - 1, text, title: `${clock(time)}: ${text}` });
 
-function nextAttempt(time) {
+function nextAttempt(time, mayWaitForProbe) {
   const start = Math.max(Date.parse(time), now);
-  return { ...bar("next", start, start, ""), title: `next attempt ${until(time)}` };
+  return { ...bar("next", start, start, ""), title: `next attempt ${whenAttempted(time, mayWaitForProbe)}` };
 }
 
 /** Return the attempts of one step with the backoffs between them. `followsGap` marks one after missing ones. */
@@ -69,7 +69,7 @@ function lanesOfCalls(transaction) {
       const start = Date.parse(started);
       return { ...bar(KIND_OF[result] ?? "lost", start, start + ms, result), followsGap: i === gap };
     });
-    if (call?.next_attempt) attempts.push(nextAttempt(call.next_attempt));
+    if (call?.next_attempt) attempts.push(nextAttempt(call.next_attempt, participant?.failing_since));
     if (call?.running && !isOver(transaction)) attempts.push({ ...bar("ongoing", Math.max(now, lastEnd), 0, ""), title: "in flight" });
     const isQueued = participant && !made.length && explanation.steps.some((step) => step.name === name && step.can_repair);
     return [name, isQueued ? [bar("waiting", lastEnd, now, `waits for ${participant.address}`)] : withBackoffs(attempts)];
@@ -89,7 +89,7 @@ function lanesOfWorkflow({ steps, waits }, finished) {
     }));
     const retry = waits.find((wait) => wait.type === "retry" && wait.step === id && wait.op === op);
     const start = Date.parse(lastStarted ?? started);
-    if (retry?.until) attempts.push(nextAttempt(retry.until));
+    if (retry?.until) attempts.push(nextAttempt(retry.until, retry.may_wait_for_probe));
     else if (KIND_OF[state] && start > (attempts.at(-1)?.start ?? 0)) attempts.push(bar(KIND_OF[state], start, end, step.by_hand ? "done by hand" : state));
     return [label, withBackoffs(attempts)];
   });

@@ -115,6 +115,42 @@ async def test_retry_after_delays_only_its_own_call() -> None:
         await world.finished("limited", 2)
 
 
+@pytest.mark.slow
+@virtually
+async def test_a_backlog_for_one_dead_url_costs_only_probes() -> None:
+    async with World() as world:
+        world.participants.answers["action"] = [Result.TIMEOUT]
+        for number in range(500):
+            await world.client.submit(saga(f"g{number}", steps=1))
+        await asyncio.sleep(120)
+        assert len(world.participants.calls) <= 21, "eight at first, and then the shortest pauses"
+
+
+@pytest.mark.slow
+@virtually
+async def test_the_failing_calls_of_a_transaction_do_not_take_the_turn_of_its_others() -> None:
+    async with World() as world:
+        world.participants.answers["action"] = [Result.TIMEOUT]
+        await world.client.submit(saga(steps=12, concurrent=True, retry_interval_s=1))
+        await asyncio.sleep(60)
+        before = world.participants.count("g")
+        await asyncio.sleep(330)
+        assert len(world.participants.count("g") - before) == 12
+
+
+@virtually
+async def test_an_operators_retry_does_not_wait_for_its_turn() -> None:
+    async with World() as world:
+        world.participants.answers["action"] = [Result.TIMEOUT]
+        for number in range(8):
+            await world.client.submit(saga(f"g{number}", steps=1, retry_interval_s=1))
+        await asyncio.sleep(2)
+        before = world.participants.count("g3")
+        await world.client.retry("g3", "somebody")
+        await asyncio.sleep(0.2)
+        assert world.participants.count("g3") - before
+
+
 @virtually
 async def test_no_write_changes_more_keys_than_etcd_allows() -> None:
     async with World() as world:

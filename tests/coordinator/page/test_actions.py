@@ -106,6 +106,13 @@ async def test_an_action_on_many_is_not_disturbed_and_reports_all_trouble(
     assert not await browser.run(f"{leaving_is_questioned} || document.getElementById('overview').inert")
 
 
+async def test_a_held_retry_waits_for_a_probe(browser: Browser, fake: FakeCoordinator) -> None:
+    held = {"type": "retry", "name": "ship", "step": "01", "op": "action", "until": "2000-01-01T00:00:00Z"}
+    fake.stories["w"] |= {"waits": [held | {"behind": [], "may_wait_for_probe": True}]}
+    await browser.open(f"{fake.url}/#tx=w")
+    await browser.wait_for_text("ship (waits for a probe, or is running)", "#summary")
+
+
 async def test_actions_do_not_depend_on_the_page_of_steps(browser: Browser, fake: FakeCoordinator) -> None:
     failing = {"type": "retry", "name": "ship", "step": "200", "op": "action", "behind": []}
     fake.stories["w"] |= {"steps_total": 200, "waits": [failing], "generation": 1}

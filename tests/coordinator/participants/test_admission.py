@@ -173,7 +173,7 @@ def test_a_call_that_was_not_made_does_not_reset_the_failure_count(admission, gi
     assert admission.breaker_open_for_s(PAY) == 1
 
 
-def test_a_half_open_breaker_allows_one_probe_and_then_the_limit_doubles(admission, clock):
+async def test_a_half_open_breaker_allows_one_probe_and_then_the_limit_doubles(admission, clock):
     open_breaker_and_wait(admission, clock)
     rounds = []
     while len(rounds) < 4:
@@ -332,6 +332,35 @@ async def test_decisions_come_first_because_others_may_fail_until_then():
 
 
 @virtually
+async def test_decisions_for_a_url_that_is_down_get_only_every_second_probe():
+    admission = Admission(now=asyncio.get_running_loop().time, jitter=lambda: 0)
+    dequeued, urls = record_dequeued(admission), {"a": f"{PAY}?a", "b": f"{PAY}?b", "c": f"{PAY}?b"}
+    fail(admission, 5)
+    for gid, url in urls.items():
+        admission.admit(gid, [url], are_decisions=gid != "a")
+    for _ in range(2):
+        await asyncio.sleep(admission.breaker_open_for_s(PAY) + 0.1)
+        admission.admit_one(dequeued[-1], urls[dequeued[-1]]).release(answer(Result.TIMEOUT), 3)
+    assert dequeued == ["b", "a"]
+
+
+@virtually
+async def test_an_overdue_call_passes_a_probe_that_hangs_and_its_success_closes_the_breaker():
+    admission = Admission(now=asyncio.get_running_loop().time, jitter=lambda: 0)
+    dequeued = record_dequeued(admission)
+    fail(admission, 5, was_sent=False)
+    for gid, late_s in ("hangs", 0), ("waits", 0), ("fails", 295), ("works", 290):
+        admission.admit(gid, [PAY], late_s={PAY: late_s})
+    await asyncio.sleep(9)
+    assert dequeued == ["hangs", "fails"]
+    admission.admit_one("fails", PAY).release(answer(Result.TIMEOUT), 3)
+    await asyncio.sleep(2)
+    assert dequeued[2:] == ["works"]
+    admission.admit_one("works", PAY).release(answer(), 3)
+    assert dequeued[3:] == ["waits"]
+
+
+@virtually
 async def test_the_backlog_behind_an_open_breaker_is_throttled():
     loop = asyncio.get_running_loop()
     admission = Admission(now=loop.time, jitter=lambda: 0)
@@ -422,6 +451,17 @@ async def test_executors_follow_the_open_breakers_of_others_until_these_close(ad
     clock.now_s -= INITIAL_BACKOFF_S / 2
     admission.receive_reports([report_of(other)])
     assert enter(admission)
+
+
+async def test_an_executor_whose_call_has_worked_stops_following_another(admission, clock):
+    other = Admission(now=clock, unix_ms=lambda: round(clock.now_s * 1000), jitter=lambda: 0, slots=512)
+    fail(other, 5)
+    admission.receive_reports([report_of(other)])
+    clock.now_s += INITIAL_BACKOFF_S
+    enter(admission).release(answer())
+    fail(other)
+    admission.receive_reports([report_of(other)])
+    assert not admission.breaker_open_for_s(PAY)
 
 
 def test_a_queue_moves_when_another_executor_stops_calling(admission):

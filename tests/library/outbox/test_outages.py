@@ -9,6 +9,7 @@ import pytest
 from quorumlog import outbox
 from quorumlog._protocol.answers import DATABASE_OUTAGE
 from quorumlog.http import Reply
+from quorumlog.outbox.relay import outages
 from quorumlog.outbox.relay.fairness import Candidate, FairQueue
 from tests.library.outbox.virtual import URL, Relaying
 from tests.support.virtual_loop import virtually
@@ -112,6 +113,48 @@ async def test_a_response_sets_the_pace_of_its_message(monkeypatch, tmp_path, re
     ]
     assert all(0 <= each < 1.1 for each in late_s), "it is sent at the next poll"
     assert world.producer.states() == ["waiting"]
+
+
+@pytest.mark.slow
+@virtually
+async def test_a_backlog_for_one_dead_url_costs_only_probes(monkeypatch, tmp_path):
+    world = Relaying(monkeypatch, tmp_path / "db", lambda _: OUTAGES["proxy"])
+    world.producer.store([URL] * 500)
+    async with world.running():
+        assert await world.calls_within(120) - 500 <= 20, "the first few, and then the shortest pauses"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("dead_urls", "waiting_max"), [(1, 2_000), (3, 2_000), (1, 200)])
+@virtually
+async def test_the_backlog_of_a_url_that_works_follows_its_probe(
+    monkeypatch, tmp_path, dead_urls, waiting_max
+):
+    monkeypatch.setattr(outages, "WAITING_MAX", waiting_max)
+    world = Relaying(monkeypatch, tmp_path / "db", lambda _: OUTAGES["proxy"])
+    world.producer.store([f"{URL}/{number % dead_urls}" for number in range(300)] + [f"{URL}/99"] * 100)
+    async with world.running():
+        await asyncio.sleep(10)
+        world.answer = lambda number: OK if number >= 300 else OUTAGES["proxy"]
+        world.calls.clear()
+        assert await world.until_waiting(399) < 31 * (dead_urls + 1)
+        assert await world.until_waiting(300) < 10
+        await asyncio.sleep(30)
+    assert sum(number < 300 for _, number in world.calls) < 100
+
+
+@pytest.mark.slow
+@virtually
+async def test_overdue_messages_go_oldest_first_and_two_a_second(monkeypatch, tmp_path):
+    world = Relaying(monkeypatch, tmp_path / "db", lambda _: OUTAGES["proxy"])
+    world.producer.store([URL] * 150, reason="down", failures=9)
+    world.producer.execute("UPDATE quorumlog_outbox SET due_unix_ms = due_unix_ms - 300000 - 1000 * number")
+    async with world.running():
+        await asyncio.sleep(10)
+        world.calls.clear()
+        assert 56 <= await world.calls_within(30) <= 60 + 3, "and a few probes"
+    oldest = [number for _, number in world.calls if number > 60]
+    assert len(oldest) >= 55 and oldest == sorted(oldest, reverse=True)
 
 
 def test_a_long_url_is_refused_and_a_stored_one_is_routed(producer):

@@ -2,10 +2,12 @@
 
 import asyncio
 import logging
+from random import Random
 
 import pytest
 
 from quorumlog import Retry, RolledBack, Workflows
+from quorumlog._protocol import backoff
 from quorumlog.http import Reply
 from tests.library.workflows.world import running, until, virtually
 
@@ -133,6 +135,33 @@ async def test_a_long_retry_after_needs_attention_and_an_operator_ends_it(world)
         assert len(world.posts) == 1
         await world.coordinator.retry("1", "ada")
         assert await seconds_for(flow.result("1")) < 2
+
+
+@pytest.mark.slow
+@virtually
+async def test_a_backlog_for_one_dead_url_costs_only_probes(world, monkeypatch):
+    monkeypatch.setattr(backoff, "random", Random(1))
+    world.answers[URL] = [DOWN]
+    async with running(world, order) as flow:
+        await asyncio.gather(*(flow.start(f"{n}") for n in range(500)))
+        await asyncio.sleep(120)
+        assert len(world.posts) - 500 <= 16, "five, and then the shortest pauses"
+
+
+@pytest.mark.slow
+@virtually
+async def test_the_backlog_of_a_url_that_works_follows_its_probe(world, monkeypatch):
+    monkeypatch.setattr(backoff, "random", Random(1))
+    dead, healthy = f"{URL}?tenant=1", f"{URL}?tenant=2"
+    world.answers |= {dead: [DOWN], healthy: [DOWN]}
+    async with running(world, order) as flow:
+        await asyncio.gather(*(flow.start(f"{n}", url=dead if n % 3 else healthy) for n in range(150)))
+        await asyncio.sleep(10)
+        world.answers[healthy] = [Reply(200, "")]
+        world.posts.clear()
+        assert await seconds_for(asyncio.gather(*(flow.result(f"{n}") for n in range(0, 150, 3)))) < 62
+        await asyncio.sleep(30)
+        assert sum(url == dead for url, *_ in world.posts) < 50
 
 
 def test_the_headers_of_a_worker_are_limited():

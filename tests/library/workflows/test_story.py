@@ -4,12 +4,13 @@ import asyncio
 import json
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import pytest
 
 from coordinator.storage import failures
 from quorumlog import NeedsAttention, Refused, Retry, Run, Workflows
+from quorumlog.http import Reply
 from quorumlog_cli.tx.rendering import describe, retry_warning
 from quorumlog_cli.tx.workflow_rendering import format_arguments
 from tests.library.workflows.stories import get, story
@@ -19,10 +20,10 @@ from tests.support.coordinator.guarded import Api
 SECRET = "confidential"
 
 
-async def shown(world: World, query: str = "") -> str:
+async def shown(world: World, query: str = "", later_s: float = 0) -> str:
     told = await story(world, query)
     transaction = await get(world, "/v1/transactions/1") | {"story": told}
-    now = datetime.fromisoformat(transaction["created"]).astimezone()
+    now = datetime.fromisoformat(transaction["created"]).astimezone() + timedelta(seconds=later_s)
     return "\n".join(describe(transaction, now, is_one_step="step" in query))
 
 
@@ -108,6 +109,21 @@ async def test_waits_end_as_in_the_replay(world: World) -> None:
     received = [(step["state"], step["result"]) for step in told["steps"] if step["type"] == "message"]
     assert received == [("timed out", None), ("cancelled", None), ("done", "1"), ("done", "2")]
     assert [each["value"] for each in told["unreceived"]] == ["3"]
+
+
+@virtually
+async def test_a_post_whose_retry_is_due_waits_for_a_probe(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.gather(lambda run: run.post("http://pay.example/take"), lambda run: run.step(broken))
+
+    world.answers["http://pay.example/take"] = [Reply(503, "")]
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await asyncio.sleep(0.1)
+        assert "probe" not in await shown(world)
+        text = await shown(world, later_s=60)
+        assert "/take, which waits for a probe, or is running (due for " in text
+        assert "broken, now (due for " in text
 
 
 @pytest.mark.slow

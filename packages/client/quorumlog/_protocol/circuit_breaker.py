@@ -8,6 +8,7 @@
 Half-open needs no state of its own: opening the breaker drops the concurrency limit to one.
 
 The coordinator applies this to all its calls, and workers and relays to their retries (`quorumlog.outages`).
+`turns.py` chooses the probe, and lets overdue calls bypass the breaker.
 """
 
 import re
@@ -23,6 +24,10 @@ FAILURE_THRESHOLD: Final = 5
 """The number of consecutive failures that opens the breaker."""
 INITIAL_BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 30.0
+
+BYPASS: Final = -1
+"""The generation of a call that bypasses the circuit breaker. It is stale from the start, so it neither takes
+the probe's slot nor postpones the next probe by failing."""
 
 _ID: Final = re.compile(r"(?<=/)([0-9]+|(?=[^/]*[0-9][^/]*[0-9])[^/]{8,})(?=/|$)")
 """A path segment that looks like an id: a number, or at least eight characters with two digits or more."""
@@ -70,8 +75,12 @@ class ConcurrencyLimit:
         """This executor's share of the limit; at least one."""
         return self.value // self.executors or 1
 
+    @property
+    def is_at_maximum(self) -> bool:
+        return self.in_flight >= (self._maximum // self.executors or 1)
+
     def has_capacity(self) -> bool:
-        if self._stale and self.in_flight >= (self._maximum // self.executors or 1):
+        if self._stale and self.is_at_maximum:
             return False
         return self.in_flight - self._stale < self.share
 
@@ -81,6 +90,12 @@ class ConcurrencyLimit:
             self._baseline_s = inf
         self.in_flight += 1
         return self.generation
+
+    def bypass(self) -> int:
+        """Like `acquire`, for a call that bypasses the circuit breaker."""
+        self.in_flight += 1
+        self._stale += 1
+        return BYPASS
 
     def release(self, generation: int) -> bool:
         """Count a call as finished. Return False if it is stale: its result must then be ignored."""

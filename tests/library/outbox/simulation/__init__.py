@@ -7,4 +7,5 @@
     services.py   a shop and an account, whose processes crash, and the invariants
 
 test_simulation.py runs it. A failure names its seed, which repeats the run.
+test_tenants.py runs relays and consumers while one of two tenants stays down.
 """

@@ -71,7 +71,8 @@ class Relay:
     service or in separate processes.
 
     A failed delivery is retried with exponential backoff, from one or two seconds up to five minutes. While
-    a destination is down, a single message probes it at least every 30 seconds, and the other retries wait.
+    a destination is down, a single message probes it at least every 30 seconds, and the other retries wait
+    for their turn.
     """
 
     def __init__(

@@ -20,7 +20,7 @@ import json
 import secrets
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from heapq import nsmallest
 from itertools import takewhile
 from typing import Final, NamedTuple
@@ -35,6 +35,7 @@ from ..results import AttemptResult, ResultKind
 from ..table import FINAL_STATES, MESSAGE_COLUMNS, RETRY_NOW, Message, now_ms, oldest_of_key, payload_bytes
 from . import leases
 from .fairness import SHARE_BYTES, URL_SHARES, Candidate
+from .outages import Outages
 from .scanner import INTERRUPTED, PAGE_ROWS
 
 MESSAGES_MAX: Final = URL_SHARES
@@ -44,6 +45,8 @@ process starts with runs of one message, so a few restarts isolate a message tha
 BYTES_MAX: Final = URL_SHARES * SHARE_BYTES
 SCANNED_ROWS_MAX: Final = 10_000
 """The number of table rows that a claim scans in search of a partition's rows."""
+_FAILURES: Final = 2
+"""The failures with which a partition waits for its turn: it is no newcomer, and waits only in an outage."""
 
 
 class _Position(NamedTuple):
@@ -76,13 +79,13 @@ class Run(NamedTuple):
 class Partitions:
     """One process's view of the partitions of a consumer and source. Calls must not overlap."""
 
-    def __init__(self, url: str, lease_s: float, is_down: Callable[[], bool]) -> None:
-        """`is_down` returns whether retries must wait for the consumer's circuit breaker."""
-        self._is_down = is_down
+    def __init__(self, url: str, lease_s: float, outages: Outages) -> None:
+        self._outages = outages
         self._url = url
         self._lease_s = lease_s
-        self._due: OrderedDict[str, set[int]] = OrderedDict()
-        """For each partition, the rows that were due and the oldest of their key when they were scanned."""
+        self._due: OrderedDict[str, dict[int, int]] = OrderedDict()
+        """For each partition, the due times of the rows that were due and the oldest of their key when they
+        were scanned, by number."""
         self._has_retried: set[str] = set()
         """Partitions whose last run was a failed retry. New messages run next, to avoid starvation."""
         self._retry_at = 0.0
@@ -103,16 +106,16 @@ class Partitions:
         """Whether a run that was not a retry has just finished."""
         return bool(self._results and self._run and self._run.partition not in self._has_retried)
 
-    def offer(self, partition: str, number: int) -> None:
+    def offer(self, partition: str, number: int, due_unix_ms: int) -> None:
         """Note that a row is due, and the oldest of its key. `partition` is "" if it has none."""
-        due = self._due.setdefault(partition or partition_name(self._url, None), set())
-        due.add(number)
+        due = self._due.setdefault(partition or partition_name(self._url, None), {})
+        due[number] = due_unix_ms
         if len(due) > 2 * PAGE_ROWS:
-            due &= {*nsmallest(PAGE_ROWS, due), max(due)}
+            _discard(due, due.keys() - {*nsmallest(PAGE_ROWS, due, key=due.__getitem__), max(due)})
 
     def ready(self) -> list[str]:
         """Return the partitions that may have a run, in the order in which to try them."""
-        return [] if self.has_active_run else list(self._due)
+        return [] if self.has_active_run else list(dict.fromkeys([*self._outages.granted(str), *self._due]))
 
     def finish(self, first: Message, results: Sequence[AttemptResult]) -> bool:
         """If `first` is the run's first message, keep the results for `release` and return True."""
@@ -126,7 +129,7 @@ class Partitions:
             self._has_retried.add(partition)
             self._retry_at = 2 * time.monotonic() - self._claimed_at
         attempted = _messages(first)[: len(results)]
-        self._due.setdefault(partition, set()).difference_update(message.number for message in attempted)
+        _discard(self._due.setdefault(partition, {}), [message.number for message in attempted])
         self._due.move_to_end(partition)  # keep it even without a hint, since it may have new rows
         return True
 
@@ -152,7 +155,7 @@ class Partitions:
     async def claim(self, database: Database, partition: str, *, is_single: bool = False) -> Run:
         """Claim the next run of a partition, if it has one. `is_single` limits it to one message."""
         self.chosen, stored = None, await read_state(database, partition)
-        due, may_retry = self._due.get(partition, set()), time.monotonic() >= self._retry_at
+        due, may_retry = self._due.get(partition, {}), time.monotonic() >= self._retry_at
         rows = PartitionRows(database, self._url, partition, max(due, default=0))
         position = await _validate_cursor(database, _parse(stored))
         current, position = await rows.get(position.current), position._replace(current=0)
@@ -162,8 +165,10 @@ class Partitions:
             if saved := await _save(database, partition, stored, position):
                 await leases.postpone(database, self._candidate(current), INTERRUPTED, self._lease_s)
             return Run(partition, saved, has_more=True)
-        start = (
-            current.number if current else await self._next_skipped(database, partition, position, may_retry)
+        start, may_retry = (
+            (current.number, may_retry)
+            if current
+            else await self._next_skipped(database, partition, position, may_retry)
         )
         count = 1 if is_single else self._run_length
         skipped, chosen, stop = await rows.plan(start or position.cursor + 1, count, retried=start)
@@ -174,14 +179,14 @@ class Partitions:
             # `stop` is blocked by a skipped row. In a large table the scanner may be slow to find that row.
             chosen = (await rows.plan(stop.oldest_of_key, count, retried=stop.oldest_of_key)).chosen
         if chosen and chosen[0].has_reason:
-            if not may_retry or (self._is_down() and chosen[0].due_unix_ms != RETRY_NOW):
+            if not may_retry or not self._has_turn(partition, chosen[0].due_unix_ms):
                 return Run(partition, stored)
             chosen = chosen if current else chosen[:1]  # a failing message will probably fail again
         if chosen:
             return await self._lease(database, Run(partition, stored), position, chosen)
         if position != _parse(stored):
             stored = await _save(database, partition, stored, position)
-        due -= {number for number in due if number > position.cursor} if is_exhausted else {start}
+        _discard(due, [number for number in due if number > position.cursor] if is_exhausted else [start])
         if not due:
             self._due.pop(partition, None)
         self._has_retried.discard(partition)
@@ -189,18 +194,27 @@ class Partitions:
 
     async def _next_skipped(
         self, database: Database, partition: str, position: _Position, may_retry: bool
-    ) -> int:
-        """Return the number of the most overdue row up to the cursor, or 0 if none is due."""
-        due = self._due.get(partition, set())
+    ) -> tuple[int, bool]:
+        """Return the number of the most overdue row up to the cursor that may run, or 0, and whether retries
+        may run. New messages do not wait for a retry that is held."""
+        due = self._due.get(partition, {})
         skipped = {number for number in due if number <= position.cursor}
         if not skipped or partition in self._has_retried:
-            return 0
+            return 0, may_retry
         rows = await database.select(
             f"SELECT due_unix_ms + 0, number, reason = '' FROM quorumlog_outbox"  # noqa: S608
             f" WHERE number IN ({sql_list(skipped)}) AND is_open + 0 = 1 AND due_unix_ms + 0 <= {now_ms():d}"
         )
-        due -= skipped - {number for _, number, _ in rows}
-        return int(next((number for _, number, is_new in sorted(rows) if is_new or may_retry), 0))
+        _discard(due, skipped - {number for _, number, _ in rows})
+        if may_retry and (retries := [due_unix_ms for due_unix_ms, _, is_new in rows if not is_new]):
+            may_retry = self._has_turn(partition, min(retries))
+        return int(next((number for _, number, is_new in sorted(rows) if is_new or may_retry), 0)), may_retry
+
+    def _has_turn(self, partition: str, due_unix_ms: int) -> bool:
+        """Return whether the consumer's circuit breaker lets a partition's retry run."""
+        return due_unix_ms == RETRY_NOW or self._outages.has_turn(
+            partition, self._url, due_unix_ms, _FAILURES
+        )
 
     async def _lease(self, database: Database, run: Run, position: _Position, chosen: Sequence[Row]) -> Run:
         stored = await _save(database, run.partition, run.stored, position._replace(current=chosen[0].number))
@@ -237,6 +251,11 @@ async def _validate_cursor(database: Database, position: _Position) -> _Position
 def _stays_current(message: Message, result: AttemptResult) -> bool:
     """Return whether a message keeps its turn: it hit an outage, or a check-back or reversal is next."""
     return result.is_outage or leases.next_state(message, result) not in (message.state, *FINAL_STATES)
+
+
+def _discard(due: dict[int, int], numbers: Iterable[int]) -> None:
+    for number in numbers:
+        due.pop(number, None)
 
 
 def _messages(first: Message) -> list[Message]:

@@ -58,9 +58,7 @@ class Poller:
         receiver = receiver or Receiver()
         self._queue = FairQueue(receiver.min_cost)
         self._is_free = receiver.is_free
-        self._partitions = Partitions(
-            receiver.url, self._lease_s, partial(self._outages.holds, receiver.url, 1)
-        )
+        self._partitions = Partitions(receiver.url, self._lease_s, self._outages)
         self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer, self._outages)
         self._results: list[tuple[Message, AttemptResult]] = []
         """The unrecorded results. Nothing is claimed until they are recorded, so the list is bounded."""
@@ -81,7 +79,7 @@ class Poller:
 
     def pause_s(self) -> float:
         """Return the time until the next poll, unless a delivery ends first."""
-        return 0.0 if self._may_claim_more else self._scanner.pause_s()
+        return 0.0 if self._may_claim_more else min(self._scanner.pause_s(), self._outages.pause_s())
 
     def finish(self, message: Message, *results: AttemptResult) -> None:
         """Free a message's slot, and keep the results of its delivery for the next poll to record."""
@@ -116,14 +114,17 @@ class Poller:
             self._queue.release(candidate.number)
             self._outages.release(candidate.number)
             self._scanner.ignore(candidate, self._lease_s)
-        self._results, self._reserved, self._may_claim_more = [], [], bool(lost or run.has_more)
+        unused = [number for number in self._outages.granted(int) if number not in self._queue]
+        for number in unused:
+            self._outages.pass_turn(number)
+        self._results, self._reserved, self._may_claim_more = [], [], bool(lost or unused or run.has_more)
         if self._partitions.has_finished_fresh_run and run.first is None:
             self._scanner.expect_more()
         self._partitions.committed(run)
         if run.first:
             claimed = [*claimed, run.first]
             if not run.first.is_new:
-                self._outages.begin_retry(run.first.number, run.first.url)
+                self._outages.begin_retry(run.partition, run.first.number, run.first.url)
         self._urls |= {message.number: message.url for message in claimed}
         return claimed
 
@@ -141,7 +142,10 @@ class Poller:
     async def _claim_run(self, claim: Callable[[str], Awaitable[Run]]) -> Run:
         has_more = False
         for partition in self._partitions.ready() if self._is_free() else ():
-            if (run := await claim(partition)).first:
+            run = await claim(partition)
+            if run.first is None or run.first.is_new:
+                self._outages.pass_turn(partition)
+            if run.first:
                 return run
             has_more |= run.has_more
         return Run(has_more=has_more)
@@ -185,6 +189,9 @@ class Poller:
         await self._scanner.find_oldest(database, "number", list(unfinished_keys.values()))
         await self._scanner.find_oldest(database, "id", self._new_ids)
         await self._scanner.scan(database)
+        if self._outages.grant_turns():
+            self._scanner.rescan()
+        await self._scanner.find_oldest(database, "number", self._outages.granted(int))
         while taken := self._queue.take():
             for candidate in taken:
                 if self._outages.admit(candidate):

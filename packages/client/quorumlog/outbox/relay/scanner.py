@@ -103,10 +103,10 @@ class Scanner:
         queue: FairQueue,
         poll_s: float,
         receiver: Receiver,
-        offer: Callable[[str, int], None],
+        offer: Callable[[str, int, int], None],
         outages: Outages,
     ) -> None:
-        """Create a scanner. `offer` receives the partition and number of each partition-ordered message."""
+        """Create a scanner. `offer` receives the partition, number and due time of each ordered message."""
         self._outages = outages
         self._queue = queue
         self._offer_in_partition = offer
@@ -220,24 +220,24 @@ class Scanner:
         return await _read(database, f"number IN ({sql_list(wanted)})") if wanted else []
 
     def _offer(self, rows: Iterable[_Row]) -> None:
-        now_unix_ms, now, probes = now_ms(), time.monotonic(), []
+        now_unix_ms, now = now_ms(), time.monotonic()
         for row in sorted(rows, key=lambda row: (row.due_unix_ms if row.is_suspect else 0, row.number)):
             if row.due_unix_ms > now_unix_ms or self._ignored_until.get(row[:2], 0.0) >= now:
                 continue
             url, consumer = _from_hex(row.url), consumer_of(_from_hex(row.id))
             if url == self._own_url and self._receiver.orders_partitions and not row.retries_reversal:
-                self._offer_in_partition(parse_partition(_from_hex(row.metadata)), row.number)
+                self._offer_in_partition(
+                    parse_partition(_from_hex(row.metadata)), row.number, row.due_unix_ms
+                )
             elif self._may_deliver(consumer, url):
-                if not self._outages.needs_probe(candidate := _candidate(row, url)):
-                    self._queue.put(candidate)
-                elif not self._outages.holds(url, candidate.failures):
-                    probes.append(candidate)
+                if row.number not in self._queue:
+                    candidate = _candidate(row, url)
+                    if self._outages.has_turn(row.number, url, row.due_unix_ms, candidate.failures):
+                        self._queue.put(candidate)
                 self._last_new_at = self._last_new_at if row.is_retry else now
             elif row.due_unix_ms != RETRY_NOW and now_unix_ms - row.due_unix_ms > UNCLAIMED_WARNING_MS:
                 text = "messages are waiting for a process to run consumer %s on their topic or queue"
                 self._log.warn(consumer, text, consumer)
-        for candidate in sorted(probes, key=lambda probe: (probe.failures, -probe.number)):
-            self._queue.put(candidate)
 
     def _may_deliver(self, consumer: str, url: str) -> bool:
         if url.startswith(CONSUMER_SCHEME):

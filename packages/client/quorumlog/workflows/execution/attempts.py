@@ -124,6 +124,7 @@ class Attempts:
         self._backoff: asyncio.Event | None = None
         self._queue: RetryQueue | None = None
         """Where the retries of a `post` wait. Those of a step with a limit of attempts do not."""
+        self._url = ""
         self._permit: Permit | None = None
         self._retry_after_s = 0.0
         """The delay that the response to the current attempt of a `post` has requested."""
@@ -187,9 +188,9 @@ class Attempts:
         health, self._retry_after_s = health_of(reply.status, reply.verdict), reply.retry_after_s
         queues, has_permit = self.execution.retry_queues, self._permit is not None
         if health is not Health.UP and self._work.retry.attempts is None and not has_permit:
-            self._queue = queues.get(url)
+            self._queue, self._url = queues.get(url), url
         elif health is Health.UP and not has_permit and (queue := queues.find(url)):
-            queue.record_success()
+            queue.record_success(url)
             queue.serve()
         self._release_permit(health, timeout_s)
 
@@ -451,7 +452,7 @@ class Attempts:
             self._permit = permit
             woken.set()
 
-        queue.join(start, self._failures)
+        queue.enter(start, self._url, self._failures)
         try:
             await self._wait_longer(woken, attention)
         finally:
