@@ -66,9 +66,10 @@ class _Guard:
         self._is_connected = True
         self._is_dismissed = self._must_terminate = False
         self._program: subprocess.Popen[bytes] | None = None
+        self._signals = _signal_pipe()
 
     def run(self) -> None:
-        self._obey(0)
+        self._obey()
         if not self._is_ending:
             self._start()
         while not self._is_dismissed:
@@ -84,7 +85,11 @@ class _Guard:
                     return
                 if now_s() >= min(self._kill_at, self._deadline - KILL_S):
                     send_signal(signal.SIGKILL, running)
-            self._obey(POLL_S)
+            # The timeout is for the deadline, since a longer one would not count the time of a suspend.
+            select.select([self._signals, *[self._command.fileno()] * self._is_connected], [], [], POLL_S)
+            with suppress(BlockingIOError):
+                os.read(self._signals, 4096)
+            self._obey()
 
     @property
     def _is_ending(self) -> bool:
@@ -92,7 +97,8 @@ class _Guard:
 
     def _start(self) -> None:
         try:
-            self._program = subprocess.Popen(self._job.program, env=os.environ | self._job.variables)
+            variables = os.environ | self._job.variables
+            self._program = subprocess.Popen(self._job.program, env=variables, close_fds=False)
         except (OSError, ValueError) as error:  # ValueError: a variable contains a null byte
             self._report("error", str(error))
         os.setpgid(0, 0)
@@ -106,10 +112,9 @@ class _Guard:
                     self._report("status", self._program.returncode)
                     self._program = None
 
-    def _obey(self, wait_s: float) -> None:
-        """Follow the orders that have arrived, or the first within `wait_s`, and check the deadline."""
-        while select.select([self._command] * self._is_connected, [], [], wait_s)[0]:
-            wait_s = 0
+    def _obey(self) -> None:
+        """Follow the orders that have arrived, and check the deadline."""
+        while select.select([self._command] * self._is_connected, [], [], 0)[0]:
             match _receive(self._command):
                 case "deadline", deadline:
                     self._deadline = deadline
@@ -139,6 +144,16 @@ class _Guard:
             self._command.sendall(encode(name, value))
 
 
+def _signal_pipe() -> int:
+    """Return a descriptor that becomes readable when a child exits."""
+    reader, writer = os.pipe()
+    for end in reader, writer:
+        os.set_blocking(end, False)
+    signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    return reader
+
+
 def _receive(command: socket.socket) -> Any:
     """Return the next order, or None if the command is gone. Reads no further, so that `select` works."""
     with suppress(ConnectionError), command.makefile("rb", buffering=0) as stream:
@@ -153,6 +168,7 @@ def main() -> None:
             signal.signal(number, lambda *_: None)  # the program would inherit SIG_IGN
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
     with socket.socket(fileno=int(sys.argv[1])) as command:
+        command.set_inheritable(False)
         if start := _receive(command):
             job = Job(*start[1])
             with Descendants(job.variables) as descendants:

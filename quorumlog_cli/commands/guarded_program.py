@@ -82,7 +82,7 @@ class GuardedProgram:
                 data = connection.recv(4096)
             except BlockingIOError:
                 try:
-                    await asyncio.sleep(POLL_S / 2)
+                    await _readable(connection, POLL_S / 2)
                 except asyncio.CancelledError as error:
                     self._orders += guard.encode("deadline", deadline := self._deadline())
                     self._orders += guard.encode("end", 0 if cancelled else guard.TERMINATE_S_MAX)
@@ -101,11 +101,24 @@ class GuardedProgram:
         return guard.now_s() + self._lock.remaining_s if self._lock else inf
 
 
+async def _readable(connection: socket.socket, timeout_s: float) -> None:
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection.fileno(), is_readable.set)
+    try:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(is_readable.wait(), timeout_s)
+    finally:
+        loop.remove_reader(connection.fileno())
+
+
 def _start_guard(connection: socket.socket) -> subprocess.Popen[bytes]:
+    """Start the guard, which passes the descriptors that this process has inherited on to the program."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the exit status of a child is lost
+    connection.set_inheritable(True)
     command = [sys.executable, "-P", "-m", guard.__name__, str(connection.fileno())]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, guard.SIGNALS)
     try:
         # Without `env`, the program would inherit what `configure_grpcio` has set for this process.
-        return subprocess.Popen(command, pass_fds=[connection.fileno()], env=os.environ)
+        return subprocess.Popen(command, close_fds=False, env=os.environ)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from kvstore.client import Client, LeaseLost
-from quorumlog_cli.commands import descendants, guard
+from quorumlog_cli.commands import descendants, guard, guarded_program
 from quorumlog_cli.commands.program import Interrupts
 from quorumlog_cli.console.exits import Exit
 from tests.support.kvstore.helpers import until
@@ -202,3 +202,35 @@ async def test_a_deleted_key_ends_the_program(etcd: str, key: str, workers: Work
         with suppress(ProcessLookupError):
             holder.kill()
         await holder.wait()
+
+
+@pytest.mark.slow
+def test_the_program_inherits_descriptors_and_no_others_even_if_sigchld_is_ignored(etcd, key):
+    reader, writer = os.pipe()
+    script = f"import os, sys; os.write({writer}, ' '.join(os.listdir('/dev/fd')).encode()); sys.exit(3)"
+    program = (sys.executable, "-c", script)
+    with open(reader) as pipe:
+        ended = subprocess.run(
+            (sys.executable, "-m", "quorumlog", "lock", key, "--endpoints", etcd, "--", *program),
+            pass_fds=[writer],
+            preexec_fn=lambda: signal.signal(signal.SIGCHLD, signal.SIG_IGN),
+            capture_output=True,
+            timeout=60,
+            check=False,
+        )
+        subprocess.run(program, pass_fds=[writer], check=False)
+        os.close(writer)
+        found = pipe.read()
+    assert found[: len(found) // 2] == found[len(found) // 2 :]
+    assert ended.returncode == Exit.AFTERWARDS and b"status 3" in ended.stderr
+
+
+@pytest.mark.slow
+async def test_the_end_of_a_program_is_noticed_without_polling(monkeypatch):
+    """Both processes would only poll after an hour."""
+    start, hourly = subprocess.Popen, f"import {guard.__name__} as guard; guard.POLL_S = 3600; guard.main()"
+    monkeypatch.setattr(guarded_program, "POLL_S", 3600)
+    monkeypatch.setattr(
+        subprocess, "Popen", lambda words, **options: start([words[0], "-c", hourly, words[-1]], **options)
+    )
+    assert await asyncio.wait_for(run(["sleep", "0.2"]), 60) == Exit.OK
