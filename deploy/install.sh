@@ -70,6 +70,51 @@ case $(realpath -m "${program%/*}/python") in
     /home/* | ~root/*) die "the Python of $program is in a home directory, which the unit hides: see \`quorumlog manual installation\`" ;;
 esac
 
+python=$(dirname -- "$(realpath -- "$program")")/python3
+[[ -x $python ]] || die "$python is missing on $HOSTNAME: see \`quorumlog manual installation\`"
+
+# toml get FILE KEY... : prints these settings, one on each line.
+# toml edit FILE [OTHER] : prints FILE without a permission to found a cluster, and with the members of OTHER.
+toml() {
+    "$python" -I - "$@" <<'END'
+import itertools, pathlib, sys, tomllib
+
+
+def statement(lines, key):
+    """Return the slice of the lines that set `key`, or an empty one at the start."""
+    for start, end in itertools.combinations(range(len(lines) + 1), 2):
+        if lines[start].lstrip().lstrip("'\"").startswith(key):
+            try:
+                if [*tomllib.loads("".join(lines[start:end]))] == [key]:
+                    return slice(start, end)
+            except tomllib.TOMLDecodeError:
+                pass
+    return slice(0, 0)
+
+
+def read(path):
+    try:
+        text = pathlib.Path(path).read_bytes().decode("utf-8-sig")
+        return text.splitlines(keepends=True), tomllib.loads(text)
+    except ValueError as error:
+        sys.exit(f"{path}: {error}")
+
+
+verb, path, *arguments = sys.argv[1:]
+lines, settings = read(path)
+if verb == "get":
+    for value in (settings.get(key, "") for key in arguments):
+        print(",".join(value) if isinstance(value, list) else value)
+    sys.exit()
+for other, _ in map(read, arguments):
+    members = "".join(other[statement(other, "initial-cluster")])
+    lines[statement(lines, "initial-cluster")] = (members.rstrip() + "\n").splitlines(keepends=True)
+if settings.get("initial-cluster-state") != "existing":
+    lines[statement(lines, "initial-cluster-state")] = ['initial-cluster-state = "existing"\n']
+sys.stdout.buffer.write("".join(lines).encode())
+END
+}
+
 # The files that are replaced even if they were edited, each between spaces.
 replaced=' quorumlog-archive.env '
 [[ $option != --replace-settings ]] || replaced+='quorumlog.toml '
@@ -95,15 +140,15 @@ put() {
     echo "$verb $target"
 }
 
-identity() { grep -E '^(name|initial-cluster-token) *=' "$1" | sort; }
-peer_urls() { grep -E '^initial-advertise-peer-urls *=' "$1"; }
-
-MEMBERS='/^initial-cluster = \[$/,/^\]$/'
-members() { sed -n "${MEMBERS}p" "$1"; }
-has_members() { [[ $(members "$1") == *$'\n]' ]]; }
+identity() { toml get "$1" name initial-cluster-token; }
+peer_urls() { toml get "$1" initial-advertise-peer-urls; }
 is_same() { [[ $("$1" /etc/quorumlog.toml) == "$("$1" quorumlog.toml)" ]]; }
 
 check_member() {
+    local file
+    for file in "$PWD/quorumlog.toml" /etc/quorumlog.toml; do
+        [[ ! -e $file ]] || toml get "$file" || die "correct that file, which is not valid TOML"
+    done
     if [[ ! -e /etc/quorumlog.toml ]]; then
         [[ ! -e /etc/quorumlog-archive.env ]] || die "$HOSTNAME has an archive, which must not share a member's machine"
     elif [[ -n $bump ]] && { is_same identity || is_same peer_urls; }; then
@@ -116,17 +161,13 @@ check_member() {
     fi
 }
 
-never_found() { sed -E 's/^(initial-cluster-state *= *)"new"/\1"existing"/'; }
-
 # Prints the settings to install. A restore keeps what was edited on a host, unless its member has changed.
 member_settings() {
-    if [[ -n $bump && $option != --replace-settings && -e /etc/quorumlog.toml ]] &&
-        is_same identity && is_same peer_urls && has_members /etc/quorumlog.toml && has_members quorumlog.toml; then
-        members quorumlog.toml >"$work/members"
-        sed -e "${MEMBERS}{" -e "/^\]\$/r $work/members" -e 'd' -e '}' /etc/quorumlog.toml
+    if [[ -n $bump && $option != --replace-settings && -e /etc/quorumlog.toml ]] && is_same identity && is_same peer_urls; then
+        toml edit /etc/quorumlog.toml quorumlog.toml
     else
-        cat quorumlog.toml
-    fi | never_found
+        toml edit quorumlog.toml
+    fi
 }
 
 # Prints the variables of the archiver's unit.
@@ -161,7 +202,7 @@ if [[ $unit == quorumlog ]]; then
     [[ -z $bump ]] || replaced+='quorumlog.toml '
     effective=$work/quorumlog.toml
     [[ $replaced == *' quorumlog.toml '* || ! -e /etc/quorumlog.toml ]] || effective=/etc/quorumlog.toml
-    data_dir=$(sed -nE "s/^data-dir *= *[\"']([^\"']+).*/\1/p" "$effective")
+    data_dir=$(toml get "$effective" data-dir)
     if [[ $configured_us != 0 || $option == --new-cluster ]]; then
         is_first_start=yes
         [[ $data_dir == /* ]] || die "the settings need an absolute path in data-dir"
@@ -170,7 +211,7 @@ if [[ $unit == quorumlog ]]; then
         die "$HOSTNAME has data. For a new cluster, stop the member, and move $data_dir away"
     fi
     if [[ $effective == /etc/quorumlog.toml ]]; then # they are kept, except for a permission to found
-        never_found </etc/quorumlog.toml >"$work/edited"
+        toml edit /etc/quorumlog.toml >"$work/edited"
         if ! cmp -s "$work/edited" /etc/quorumlog.toml; then
             mv "$work/edited" "$work/quorumlog.toml"
             replaced+='quorumlog.toml '

@@ -14,7 +14,6 @@ from quorumlog_cli.console.arguments import add_command
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally
-from quorumlog_cli.hosts.contents import PEER_PORT
 from quorumlog_cli.hosts.names import Host, normalize_address, validate_name
 
 if TYPE_CHECKING:
@@ -259,7 +258,10 @@ def _next_step(changes: Sequence[Change]) -> str | None:
 
 
 def _next_step_after_move(host: Host, folder: Path) -> str:
-    arguments = f"{host.name} --peer-urls {shlex.quote(host.url(PEER_PORT))}"
+    from quorumlog_cli.hosts.directory import with_ports
+
+    [member] = with_ports(folder.parents[1], [host])
+    arguments = f"{host.name} --peer-urls {shlex.quote(host.url(member.peer_port))}"
     return (
         f"stop the member at its old address for good. If it keeps its data, run `quorumlog member update "
         f"{arguments}`, and otherwise `quorumlog member replace {host.name} {arguments}`. Then run: "

@@ -6,22 +6,49 @@ deploy/install.sh uses the same paths.
 
 import re
 import tomllib
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
 from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT
 from quorumlog_cli.hosts.names import Host, parse_ip
 
 _CLIENT_PORT: Final = FIRST_PORT
-PEER_PORT: Final = FIRST_PORT + 1
+_PEER_PORT: Final = FIRST_PORT + 1
 _COORDINATOR_PORT: Final = FIRST_COORDINATOR_PORT
 _METRICS_PORT: Final = FIRST_PORT + 2
 
-ENDPOINT_PORTS: Final = {"QUORUMLOG_ENDPOINTS": _CLIENT_PORT, "QUORUMLOG_COORDINATOR": _COORDINATOR_PORT}
+_ENDPOINT_PORTS: Final = {"QUORUMLOG_ENDPOINTS": _CLIENT_PORT, "QUORUMLOG_COORDINATOR": _COORDINATOR_PORT}
 """The client variables that list the members."""
 _STRING: Final = r""""[^"\n]*"|'[^'\n]*'"""
 _VALUE: Final = rf"""{_STRING}|\[(?:{_STRING}|#.*+|[^]"'#])*\]"""
 """A TOML string, or an array of strings."""
+
+
+class Member(NamedTuple):
+    """A host, and the ports at which others reach its member."""
+
+    host: Host
+    peer_port: int
+    endpoint_ports: Mapping[str, int]
+    """By client variable."""
+
+    @classmethod
+    def from_settings(cls, host: Host, text: str) -> Member:
+        """Read the ports, which the user may have edited. Raises ValueError."""
+        settings = tomllib.loads(text)
+
+        def port(name: str, default: int) -> int:
+            urls = settings.get(name) or ""
+            return urlsplit(str(urls[0] if isinstance(urls, list) else urls).split(",")[0]).port or default
+
+        client = port("advertise-client-urls", _CLIENT_PORT)
+        coordinator = port("listen-coordinator-urls", _COORDINATOR_PORT)
+        endpoint_ports = dict(zip(_ENDPOINT_PORTS, (client, coordinator), strict=True))
+        return cls(host, port("initial-advertise-peer-urls", _PEER_PORT), endpoint_ports)
+
+    def endpoint(self, variable: str) -> str:
+        return self.host.url(self.endpoint_ports[variable])
 
 
 def listener(host: Host) -> Host:
@@ -30,8 +57,8 @@ def listener(host: Host) -> Host:
     return host if parse_ip(host.address) or host.address == "localhost" else host._replace(address="::")
 
 
-def initial_cluster(members: Sequence[Host]) -> str:
-    lines = "".join(f'    "{host.name}={host.url(PEER_PORT)}",\n' for host in members)
+def initial_cluster(members: Sequence[Member]) -> str:
+    lines = "".join(f'    "{host.name}={host.url(port)}",\n' for host, port, _ in members)
     return f"initial-cluster = [\n{lines}]"
 
 
@@ -42,7 +69,7 @@ listen-metrics-urls = "http://{listener(host).url_host}:{_METRICS_PORT}"
 """
 
 
-def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, may_found: bool) -> str:
+def member_settings(host: Host, members: Sequence[Member], cluster_token: str, *, may_found: bool) -> str:
     listen = listener(host)
     return f"""\
 # Settings for member {host.name}. `quorumlog manual settings` explains them.
@@ -61,8 +88,8 @@ key-file = "/etc/quorumlog/member.key"
 trusted-ca-file = "/etc/quorumlog/store-ca.crt"
 
 # Other members need a certificate issued by members-ca.
-listen-peer-urls = "{listen.url(PEER_PORT)}"
-initial-advertise-peer-urls = "{host.url(PEER_PORT)}"
+listen-peer-urls = "{listen.url(_PEER_PORT)}"
+initial-advertise-peer-urls = "{host.url(_PEER_PORT)}"
 peer-cert-file = "/etc/quorumlog/member.crt"
 peer-key-file = "/etc/quorumlog/member.key"
 peer-trusted-ca-file = "/etc/quorumlog/members-ca.crt"
@@ -83,14 +110,14 @@ coordinator-token-file = "/etc/quorumlog/tokens"
 """
 
 
-def client_variables(members: Sequence[Host], coordinator_token: str) -> str:
+def client_variables(members: Sequence[Member], coordinator_token: str) -> str:
     """Return a shell script that locates its files relative to itself. An empty token overrides any token
     from a previously sourced script."""
     return f"""\
 # Tells the commands where the cluster is, and who you are. In bash or zsh, run: source FOLDER/env
 
-export QUORUMLOG_ENDPOINTS='{",".join(host.url(_CLIENT_PORT) for host in members)}'
-export QUORUMLOG_COORDINATOR='{",".join(host.url(_COORDINATOR_PORT) for host in members)}'
+export QUORUMLOG_ENDPOINTS='{",".join(member.endpoint("QUORUMLOG_ENDPOINTS") for member in members)}'
+export QUORUMLOG_COORDINATOR='{",".join(member.endpoint("QUORUMLOG_COORDINATOR") for member in members)}'
 export QUORUMLOG_COORDINATOR_TOKEN='{coordinator_token}'
 
 quorumlog_folder=$(CDPATH='' cd -- "$(dirname -- "${{BASH_SOURCE[0]:-$0}}")" >/dev/null && pwd)
@@ -111,7 +138,7 @@ def enable_metrics(text: str, host: Host) -> str:
     return text if "listen-metrics-urls" in tomllib.loads(text) else text + metrics_setting(host)
 
 
-def readdress_settings(text: str, old: Host, new: Host, members: Sequence[Host]) -> str:
+def readdress_settings(text: str, old: Host, new: Host, members: Sequence[Member]) -> str:
     """Return settings that never form a new cluster, even on an empty disk. Raises ValueError."""
     text = _replace_host(text, _setting_pattern("listen-[a-z]+-urls"), old, listener(new))
     text = _replace_host(text, _setting_pattern("(?:initial-)?advertise-[a-z]+-urls"), old, new)
@@ -130,23 +157,36 @@ def readdress_peer(text: str, old: Host, new: Host) -> str:
 
 
 def readdress_endpoints(text: str, old: Host, new: Host) -> str:
-    return _replace_host(text, rf"(?m)^export (?:{'|'.join(ENDPOINT_PORTS)})=.*", old, new)
+    return _replace_host(text, rf"(?m)^export (?:{'|'.join(_ENDPOINT_PORTS)})=.*", old, new)
 
 
-def add_endpoints(
-    text: str, added: Sequence[Host], members: Sequence[Host], removed: Sequence[Host] = ()
+def update_endpoints(
+    text: str, before: Sequence[Host], after: Sequence[Member], added: Sequence[Member]
 ) -> str:
-    """Add hosts to the endpoints, in place of `removed`. Lists that name no member, such as a load balancer's
-    URL, are kept."""
+    """Move the endpoints of the hosts `before` to where those are `after`, remove the other hosts, and add
+    those of `added` that are missing. Ports are kept, and so is a list without a member, such as a load
+    balancer's URL."""
+    names = {host.url_host: host.name for host in before}
+    members = {member.host.name: member for member in after}
 
-    def extend_urls(line: re.Match[str]) -> str:
-        port, urls = ENDPOINT_PORTS[line[1]], line[2].split(",")
-        if any(host.url(port) in urls for host in members):
-            urls = [url for url in urls if url not in {host.url(port) for host in removed}]
-            urls += [host.url(port) for host in added if host.url(port) not in urls]
-        return f"export {line[1]}='{','.join(urls)}'"
+    def update(line: re.Match[str]) -> str:
+        variable, urls, has_members = line[1], [], False
+        for url in line[3].split(","):
+            start, _, port = url.rpartition(":")
+            if (name := names.get(start.removeprefix("https://"))) is None:
+                urls.append(url)
+            elif (member := members.get(name)) is None:
+                has_members = True
+            else:
+                urls.append(moved := f"https://{member.host.url_host}:{port}")
+                is_usual = moved in (member.endpoint(variable), member.host.url(_ENDPOINT_PORTS[variable]))
+                has_members |= is_usual
+        for member in added if has_members else ():
+            if not any(f"//{member.host.url_host}:" in url for url in urls):
+                urls.append(member.endpoint(variable))
+        return f"export {variable}={line[2]}{','.join(dict.fromkeys(urls))}{line[2]}"
 
-    return re.sub(rf"(?m)^export ({'|'.join(ENDPOINT_PORTS)})='([^']*)'", extend_urls, text)
+    return re.sub(rf"""(?m)^export ({"|".join(_ENDPOINT_PORTS)})=(['"]?)([^'"\s]*)\2""", update, text)
 
 
 def _setting_pattern(name: str) -> str:

@@ -168,8 +168,7 @@ def configure(
                 else:
                     changes.append(_plan_new_host(directory, cluster, host, members, host_files))
             added = [host for host in hosts if host not in present]
-            edit = partial(contents.add_endpoints, added=added, members=members)
-            updated = _plan_client_updates(directory, cluster, edit) if added else {}
+            updated = _plan_endpoints(directory, cluster, members, members, added) if added else {}
             for name in dict.fromkeys([ADMIN, ARCHIVE_HOST, *clients, *updated]):
                 changes.append(
                     updated.get(name) or _plan_client(directory, cluster, name, members, host_files)
@@ -200,14 +199,13 @@ def restore(
     with _locked(directory):
         cluster, ca_changes = _load_or_create_cluster(directory, hosts, load_balancers, has_metrics)
         present = {host.name: host for host in _existing_hosts(directory, cluster)}
-        former = [*present.values(), *cluster.initial_members]
+        former = [*cluster.initial_members, *present.values()]
         members = _restored_members([*present.values()] or cluster.initial_members, hosts)
         cluster = cluster._replace(initial_members=members, created_us=0)
         is_new = any(change.state == "created" for change in ca_changes)
         changes = [_plan_authorities(directory, cluster, is_new=is_new)]
         with _reporting_path(directory / "ca"):
-            edit = partial(contents.add_endpoints, added=members, members=former, removed=former)
-            updated = _plan_client_updates(directory, cluster, edit)
+            updated = _plan_endpoints(directory, cluster, former, members, members)
             for name in dict.fromkeys([ADMIN, ARCHIVE_HOST, *clients, *updated]):
                 changes.append(
                     updated.get(name) or _plan_client(directory, cluster, name, members, host_files)
@@ -240,7 +238,7 @@ def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Ch
         changes = list(_plan_client_updates(directory, cluster, edit).values())
         edit = partial(contents.readdress_peer, old=old, new=new)
         changes += [_plan_host_update(directory, cluster, host, edit, host_files) for host in others]
-        edit = partial(contents.readdress_settings, old=old, new=new, members=members)
+        edit = partial(contents.readdress_settings, old=old, new=new, members=with_ports(directory, members))
         changes.append(_plan_host_update(directory, cluster, new, edit, host_files))
         _write(directory, changes)
         return changes
@@ -370,6 +368,16 @@ def _members(cluster: _Cluster, present: Sequence[Host], new: Sequence[Host]) ->
     return [*hosts, *(host for host in cluster.initial_members if not any(map(host.collides_with, hosts)))]
 
 
+def with_ports(directory: Path, hosts: Sequence[Host]) -> list[contents.Member]:
+    """Return the hosts with the ports in their settings. One without a folder has the default ports."""
+    members = []
+    for host in hosts:
+        with _reporting_path(path := directory / "hosts" / host.name / _SETTINGS):
+            text = path.read_text("utf-8-sig", "replace") if path.exists() else ""
+            members.append(contents.Member.from_settings(host, text))
+    return members
+
+
 def _restored_members(known: Sequence[Host], named: Sequence[Host]) -> list[Host]:
     """Return the members of a restored cluster. Known names only get new addresses, and the other hosts stay.
     With a new name, the named hosts are all members."""
@@ -393,8 +401,10 @@ def _plan_restored_host(
     if old is None:
         return _plan_new_host(directory, cluster, host, cluster.initial_members, host_files)
 
+    members = with_ports(directory, cluster.initial_members)
+
     def edit(text: str) -> str:
-        text = contents.readdress_settings(text, old, host, cluster.initial_members)
+        text = contents.readdress_settings(text, old, host, members)
         return contents.enable_metrics(text, host) if cluster.has_metrics else text
 
     folder = directory / "hosts" / host.name
@@ -410,7 +420,7 @@ def _plan_new_host(
     if folder.exists():
         raise DirectoryError(f"{folder} has no certificate for {host}: move it away")
     is_initial = host in cluster.initial_members
-    listed = cluster.initial_members if is_initial else members
+    listed = with_ports(directory, cluster.initial_members if is_initial else members)
     pair = cluster.members_ca.issue_for_member(host.name, cluster.addresses(host))
     may_found = is_initial and bool(cluster.created_us)
     settings = contents.member_settings(host, listed, cluster.cluster_token, may_found=may_found)
@@ -453,6 +463,14 @@ def _plan_host_update(
     return change
 
 
+def _plan_endpoints(
+    directory: Path, cluster: _Cluster, before: Sequence[Host], after: Sequence[Host], added: Sequence[Host]
+) -> dict[str, Change]:
+    members, new = with_ports(directory, after), with_ports(directory, added)
+    edit = partial(contents.update_endpoints, before=before, after=members, added=new)
+    return _plan_client_updates(directory, cluster, edit)
+
+
 def _plan_client_updates(directory: Path, cluster: _Cluster, edit: Callable[[str], str]) -> dict[str, Change]:
     """Edit the variables of all clients that have them. Return the changes by client name."""
     changes = {}
@@ -481,10 +499,11 @@ def _plan_client(
     if folder.exists():
         return _no_change(folder, _CLIENT_CERTIFICATE, cluster.store_ca)
     pair = cluster.store_ca.issue_for_client("root" if name == ARCHIVE_HOST else name)
+    token = cluster.operator_token if name == ADMIN else ""
     files = {
         **_pair_files("client", pair),
         "members-ca.crt": cluster.members_ca.pem.certificate,
-        "env": contents.client_variables(members, cluster.operator_token if name == ADMIN else "").encode(),
+        "env": contents.client_variables(with_ports(directory, members), token).encode(),
     }
     if name == ARCHIVE_HOST:
         files |= {filename: host_files[filename] for filename in _ARCHIVER_FILES}

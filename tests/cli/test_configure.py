@@ -11,6 +11,7 @@ import shutil
 import ssl
 import subprocess
 import time
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, redirect_stderr, redirect_stdout, suppress
 from dataclasses import replace
@@ -150,7 +151,7 @@ def test_serve_accepts_the_settings_and_each_cluster_has_its_own_ids() -> None:
 
 def test_a_host_and_a_client_are_added_and_only_the_endpoints_change() -> None:
     configure(*THREE)
-    (TOP / "hosts/n1/quorumlog.toml").write_text("edited")
+    (TOP / "hosts/n1/quorumlog.toml").write_text("# edited")
     shutil.rmtree(TOP / "hosts/n3")
     before = files()
 
@@ -447,6 +448,36 @@ def test_a_restore_keeps_edits_and_clients_while_hosts_swap_addresses(tmp_path: 
     [first] = {path.read_text() for path in TOP.glob("hosts/*/first-start")}
     restore()
     assert int(text_of("hosts/n3/first-start").split()[1]) > int(first.split()[1])
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--restore backup.snap n1=10.0.0.9",
+        "--move n1=10.0.0.9",
+        "--restore backup.snap n1=10.0.0.9 n2=10.0.0.2 n4=10.0.0.4 --client app",
+    ],
+)
+def test_edited_ports_are_kept(tmp_path: Path, arguments: str) -> None:
+    snapshot_file(tmp_path)
+    configure("n1=10.0.0.1", "n2=10.0.0.2", "n3=10.0.0.3")
+    for path in [*TOP.glob("hosts/*/quorumlog.toml"), *TOP.glob("clients/*/env")]:
+        text = re.sub(r"(10\.0\.0\.([12])):\d?(\d{4})", r"\1:\2\3", path.read_text())
+        path.write_text(text.replace("'", '"'))
+
+    said = quorumlog("configure", *arguments.split()).stderr
+
+    last = "4" if "n4" in arguments else "3"
+    assert ("--peer-urls https://10.0.0.9:12380" in said) == ("--move" in arguments)
+    for path in TOP.glob("hosts/*/quorumlog.toml"):
+        settings = tomllib.loads(path.read_text())
+        assert f"{settings['name']}={settings['initial-advertise-peer-urls']}" in settings["initial-cluster"]
+        peers = {each.rpartition(".")[2] for each in settings["initial-cluster"]}
+        assert peers == {"9:12380", "2:22380", f"{last}:2380"}
+    for path in TOP.glob("clients/*/env"):
+        endpoints = re.findall(r"10\.0\.0\.(\d:\d+)", path.read_text())
+        assert endpoints[:3] == ["9:12379", "2:22379", f"{last}:2379"]
+        assert endpoints[3:] == ["9:16789", "2:26789", f"{last}:36789"]
 
 
 @pytest.mark.sampled(cases=2)
