@@ -164,9 +164,8 @@ class _Continuity:
         """The highest revision that a member has reported. The watch may start at a later one."""
 
     def record(self, response: rpc_pb2.WatchResponse) -> None:
-        self._revision = max(self._revision, response.header.revision)
-        if response.created:
-            self._cluster_id = response.header.cluster_id
+        if response.header.cluster_id:
+            self._revision = max(self._revision, response.header.revision)
         self._incarnations.update(response.incarnations)
 
     async def check(self, first: rpc_pb2.WatchResponse) -> None:
@@ -175,16 +174,19 @@ class _Continuity:
         if first.canceled:
             return
         known, header = self._incarnations, first.header
-        if self._cluster_id not in (0, header.cluster_id) or (
-            known and first.incarnations and known.isdisjoint(first.incarnations)
-        ):
-            raise _HistoryLost(header.revision)
-        if header.revision < self._revision:  # the member may only be lagging
+        # `etcd grpc-proxy` makes up a header without an id, and a lower revision may only be a member's lag.
+        if not header.cluster_id or header.revision < self._revision:
             read = rpc_pb2.RangeRequest(key=self._create.key or b"\0", count_only=True)
-            if (await self._calls.read(wire.RANGE, read)).header.revision < self._revision:
-                raise _HistoryLost(header.revision)
-        if self._has_state_at and not await self._has_state_at(self._create.start_revision - 1):
-            raise _HistoryLost(header.revision)
+            header = (await self._calls.read(wire.RANGE, read)).header
+        if (
+            self._cluster_id not in (0, header.cluster_id)
+            or first.header.cluster_id not in (0, header.cluster_id)
+            or header.revision < self._revision
+            or (known and first.incarnations and known.isdisjoint(first.incarnations))
+            or (self._has_state_at and not await self._has_state_at(self._create.start_revision - 1))
+        ):
+            raise _HistoryLost(first.header.revision if first.header.cluster_id else header.revision)
+        self._cluster_id = header.cluster_id
 
 
 class _Gap:

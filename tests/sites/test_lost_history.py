@@ -10,7 +10,8 @@ from coordinator.storage.etcd.kv import EtcdKV, build_group_txn
 from coordinator.storage.etcd.mirror import MirrorLost
 from coordinator.storage.keys import PREFIX
 from coordinator.storage.kv import Write
-from kvstore.client import HistoryCompacted, Unavailable
+from kvstore.client import HistoryCompacted, Unavailable, watch
+from kvstore.pb.rpc_pb2 import WatchResponse
 from raft import AckPolicy
 from tests.sites.cluster import ZONES, on_sites
 
@@ -49,6 +50,33 @@ async def test_a_watch_ends(sites, writes, server):
             await start_empty(sites, writes)
             with pytest.raises(HistoryCompacted, match="without its data"):
                 await asyncio.wait_for(anext(events), 60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_lost", [False, True])
+@on_sites(AckPolicy())
+async def test_a_watch_ignores_the_header_that_a_proxy_makes_up(sites, is_lost):
+    check = watch._Continuity.check
+
+    async def like_grpc_proxy(self, first):
+        first.CopyFrom(WatchResponse(header={"revision": 1}, created=True, watch_id=first.watch_id))
+        await check(self, first)
+
+    async with sites.client() as client:
+        await fill(client, "old", 10)
+        events = client.watch_prefix("", start_revision=11)
+        await anext(events)
+        with mock.patch.object(watch._Continuity, "check", like_grpc_proxy):
+            if is_lost:
+                await start_empty(sites, BEHIND)
+            else:
+                sites.kill(*ZONES)
+                for name in ZONES:
+                    sites.start(name)
+                await fill(client, "new", 1)
+            with pytest.raises(HistoryCompacted) if is_lost else nullcontext():
+                assert (await asyncio.wait_for(anext(events), 60)).kv.value == b"new"
+        await events.aclose()
 
 
 @pytest.mark.slow
