@@ -30,6 +30,8 @@ from kvstore.mvcc.view import SnapshotView
 
 JOB_BYTES: Final = 1024 * 1024
 """Bytes per job for the hashing thread. Each hand-off costs event loop time."""
+JOB_BYTES_MAX: Final = 8 * JOB_BYTES
+"""A job grows while the previous one seems to run. Waiting for that would take a turn of the event loop."""
 
 
 def backup_records(
@@ -93,17 +95,22 @@ class BackgroundHash:
         """Add a piece. This waits only if the thread has fallen behind."""
         self._pieces.append(piece)
         self.size_bytes += len(piece)
-        if self.size_bytes - self._submitted_bytes >= JOB_BYTES:
-            if self._job is not None:
-                await self._job
-            self._job = asyncio.get_running_loop().run_in_executor(None, self._add, self._pieces)
-            self._pieces, self._submitted_bytes = [], self.size_bytes
+        is_busy = self._job is not None and not self._job.done()
+        await self._submit(JOB_BYTES_MAX if is_busy else JOB_BYTES)
 
     async def finish(self) -> "hashlib._Hash":  # noqa: UP037 - only type checkers know this name
+        await self._submit(JOB_BYTES)
         if self._job is not None:
             await self._job
         self._add(self._pieces)
         return self._hash
+
+    async def _submit(self, bytes_min: int) -> None:
+        if self.size_bytes - self._submitted_bytes >= bytes_min:
+            if self._job is not None:
+                await self._job
+            self._job = asyncio.get_running_loop().run_in_executor(None, self._add, self._pieces)
+            self._pieces, self._submitted_bytes = [], self.size_bytes
 
     def _add(self, pieces: list[bytes]) -> None:
         for piece in pieces:  # joining them first would be slower

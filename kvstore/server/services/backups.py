@@ -32,7 +32,9 @@ DATA_BYTES_MAX: Final = 128 * 1024
 """The response size limit of quorumlog's method, which suits clients with a low `response_bytes_max`."""
 
 BURST_S: Final = 0.005
-"""The total time that all backups may run before yielding to the event loop."""
+"""The total time that all backups may run before yielding to the event loop, if its turns are shorter."""
+BURST_S_MAX: Final = 0.1
+"""After a longer turn, they run for as long as that took, but not long enough to cause an election."""
 
 
 class BackupService:
@@ -122,29 +124,35 @@ async def paced(
     An empty piece is passed on only at the end of a burst. It serves as a heartbeat, since skipping records
     may take longer than a client waits for a response.
     """
-    started_s = perf_counter()
+    started_s, turn_s = perf_counter(), 0.0
     idleness = Idleness(activity)
     async for piece in pieces:
+        now_s = perf_counter()
         if piece:
             yield piece
-        now_s = perf_counter()
+            if (waited_s := perf_counter() - now_s) > BURST_S:  # for the reader, which serves as a pause
+                started_s, turn_s = perf_counter(), waited_s
+            now_s = perf_counter()
         is_idle = idleness.is_idle(now_s)
         if is_idle:
             await asyncio.sleep(0)
-        burst_s = BURST_S / running()
+        burst_s = min(max(BURST_S, turn_s), BURST_S_MAX) / running()
         if now_s - started_s >= burst_s:
             if not piece:
                 yield piece
             if not is_idle:
-                # The last piece overran the burst. Any time beyond that was spent waiting for the reader.
+                # The last piece overran the burst. Any time beyond that was spent waiting, as for a repair.
                 worked_s = min(now_s - started_s, burst_s + BURST_S)
-                await _pause(worked_s * (2 * running() - 1))
+                turn_s = await _pause(worked_s * (2 * running() - 1))
             started_s = perf_counter()
 
 
-async def _pause(seconds: float) -> None:
-    """Like `asyncio.sleep`, but resume after one iteration of a busy event loop. A timer would take two."""
-    end_s = perf_counter() + seconds
+async def _pause(seconds: float) -> float:
+    """Like `asyncio.sleep`, but return the duration of a turn of the event loop. A timer takes two more
+    turns, so there is none if less than one is left."""
+    started_s = perf_counter()
     await asyncio.sleep(0)
-    if (left_s := end_s - perf_counter()) > 0:
-        await asyncio.sleep(left_s)
+    turn_s = perf_counter() - started_s
+    if seconds - turn_s > turn_s:
+        await asyncio.sleep(seconds - turn_s)
+    return turn_s

@@ -8,7 +8,7 @@ import pytest
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.services import backups
-from kvstore.server.services.backups import BURST_S, paced
+from kvstore.server.services.backups import BURST_S, BURST_S_MAX, paced
 from kvstore.slices import IDLE_SECONDS
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica
@@ -29,27 +29,44 @@ class Loop:
         self.turns += 1
         self.now_s += self._busy_s + (max(seconds, self._busy_s) if seconds else 0)
 
-    async def send(self, piece: bytes, running: int = 1, activity=None, piece_s=PIECE_S) -> list[bytes]:
+    async def send(self, piece, running=1, activity=None, piece_s=PIECE_S, count=PIECES, reader_s=0):
         async def produce():
-            for _ in range(PIECES):
+            for _ in range(count):
                 self.now_s += piece_s
                 yield piece
 
-        return [
-            each async for each in paced(produce(), lambda: running, activity or itertools.count().__next__)
-        ]
+        received = []
+        async for each in paced(produce(), lambda: running, activity or itertools.count().__next__):
+            received.append(each)
+            self.now_s += reader_s
+        return received
 
 
 @pytest.mark.parametrize(
     ("busy_s", "running", "share"),
-    [(0, 1, 1 / 2), (0, 4, 1 / 8), (1.01 * BURST_S, 1, 1 / 2), (3 * BURST_S, 1, 1 / 4)],
+    [(0, 1, 1 / 2), (0, 4, 1 / 8), (1.01 * BURST_S, 1, 1 / 2)],
 )
 async def test_the_share_of_the_loops_time(
     monkeypatch: pytest.MonkeyPatch, busy_s: float, running: int, share: float
 ) -> None:
     loop = Loop(monkeypatch, busy_s)
     assert await loop.send(b"piece", running) == [b"piece"] * PIECES
-    assert PIECES * PIECE_S / loop.now_s == pytest.approx(share, rel=0.01)
+    assert PIECES * PIECE_S / loop.now_s == pytest.approx(share, rel=0.01 + 20 * busy_s)
+
+
+@pytest.mark.parametrize(
+    ("busy_s", "share"), [(3 * BURST_S, 1 / 2), (BURST_S_MAX, 1 / 2), (3 * BURST_S_MAX, 1 / 4)]
+)
+async def test_long_turns_of_the_loop_lengthen_the_bursts(monkeypatch, busy_s, share):
+    loop = Loop(monkeypatch, busy_s)
+    await loop.send(b"piece", count=100 * PIECES)
+    assert 100 * PIECES * PIECE_S / loop.now_s == pytest.approx(share, rel=0.1)
+
+
+async def test_a_wait_for_the_reader_serves_as_the_pause(monkeypatch):
+    loop = Loop(monkeypatch)
+    await loop.send(b"piece", reader_s=2 * BURST_S)
+    assert loop.now_s == pytest.approx(PIECES * (PIECE_S + 2 * BURST_S))
 
 
 async def test_a_burst_without_output_ends_with_a_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
