@@ -24,3 +24,9 @@ def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
     if not stripped:
         return prefix, EVERY_KEY_FROM
     return prefix, stripped[:-1] + bytes([stripped[-1] + 1])
+
+
+def overlap(first: KeyRange, second: KeyRange) -> bool:
+    """Return whether two ranges have a key in common. An empty range end stands for a single key."""
+    start = max(first[0], second[0])
+    return all(end == EVERY_KEY_FROM or start < (end or key + b"\0") for key, end in (first, second))

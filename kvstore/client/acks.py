@@ -14,6 +14,7 @@ Stage = Literal["persisted", "applied"]
 Fate = Literal["unknown", "committed", "lost", "pending"]
 
 LEADER_ACK: Final = (("x-ack", "leader"),)
+NO_ACKS_TEXT: Final = "the server reports no acknowledgements: it is not quorumlog, or an old version"
 
 
 @dataclass(frozen=True, slots=True)

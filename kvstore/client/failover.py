@@ -130,6 +130,11 @@ class Failover:
         return bool(self._connections)
 
     @property
+    def policy_mentions(self) -> int:
+        """A count that changes with every response which says that the cluster has an ack policy."""
+        return sum(connection.policy_mentions for connection in self._connections.values())
+
+    @property
     def has_password(self) -> bool:
         return self._login is not None
 

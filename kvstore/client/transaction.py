@@ -1,55 +1,26 @@
-"""Serializable transactions on keys, by optimistic concurrency control: `Client.transact`.
+"""What one run of a `transact` function reads and writes. `attempts.py` commits it, or runs it again.
 
-A run of the function reads at the revision of its first read, and buffers its writes. One txn then commits
-them, on the condition that everything the run has read is unchanged:
+A run reads at the revision of its first read, and buffers its writes. One txn then commits them, on the
+condition that everything the run has read is unchanged:
 
     the run has read    the txn compares
     a key               its mod revision, which is 0 while it is absent
     a prefix            each listed key like that, which detects deletes; and that no key in the range is
                         newer than the revision, which detects new keys
 
-A run that writes nothing needs no txn: it took effect at its first read, which is linearizable.
-
-The function runs again only after a txn is known to have failed its comparisons, or if none was sent. So its
-writes take effect at most once.
+The range of a listing that has reached its limit ends after its last key.
 """
 
-import asyncio
-import random
 from dataclasses import replace
 from operator import attrgetter
-from typing import ClassVar, Final
 
-from kvstore.client.acks import AckWish
 from kvstore.client.arguments import StrOrBytes, to_bytes
-from kvstore.client.connection import Deadline
-from kvstore.client.errors import (
-    COMPACTED_TEXT,
-    AppliedWithFault,
-    Fault,
-    NothingWritten,
-    RequestRefused,
-    Unavailable,
-    is_too_large,
-)
+from kvstore.client.errors import COMPACTED_TEXT, RequestRefused
 from kvstore.client.interface import BasicClient
-from kvstore.client.operations import TXN_OPERATIONS_MAX, Compare, Delete, Put, Txn, prefix_range
-from kvstore.client.results import KeyValue, RangeResult
-
-_BACKOFF_S_MIN: Final = 0.001
-_BACKOFF_DOUBLINGS_MAX: Final = 4
-"""The backoff begins at the duration of the failed txn, so that it suits the link and the load. If it kept
-doubling, the callers that have waited longest would hardly ever get a turn."""
-
-
-class TransactionConflict(Unavailable):
-    """Until the timeout of `transact`, something that the function had read was always changed or compacted
-    before it could commit. None of its writes took effect."""
-
-    fault: ClassVar[Fault] = "nobody"
-
-    def __str__(self) -> str:
-        return self.message
+from kvstore.client.operations import Compare, Delete, Put, Range, Txn, prefix_range
+from kvstore.client.own_writes import OwnWrite
+from kvstore.client.results import Header, KeyValue, RangeResult
+from kvstore.key_ranges import KeyRange, overlap
 
 
 class Transaction:
@@ -58,15 +29,21 @@ class Transaction:
     A key that it has put has 0 for its revisions and version, which are not known before the commit.
     """
 
-    def __init__(self, client: BasicClient, timeout_s: float) -> None:
+    def __init__(self, client: BasicClient, timeout_s: float, *, read_only: bool = False) -> None:
         self._client = client
         self._timeout_s = timeout_s
-        self._revision = 0
+        self._is_read_only = read_only
+        self._header: Header | None = None
+        """That of the first response, which determines the revision."""
         self._reads: dict[bytes, KeyValue | None] = {}
         self._listings: dict[bytes, RangeResult] = {}
+        """The first keys of each prefix, which may be more than the function has seen."""
+        self._ranges: dict[bytes, KeyRange] = {}
+        """The part of each prefix that the function has seen."""
         self._writes: dict[bytes, Put | Delete] = {}
         self._is_outdated = False
         """Whether a key that it has read is known to have changed, so that a txn would fail."""
+        self._own_writes: list[OwnWrite] = []
         self._is_compacted = False
         self._has_ended = False
 
@@ -80,37 +57,54 @@ class Transaction:
             self._reads[key] = await self._read_key(key)
         return self._reads[key]
 
-    async def get_prefix(self, prefix: StrOrBytes) -> RangeResult:
-        """Return all keys that begin with `prefix`, in ascending order. Each one counts as read."""
+    async def get_prefix(self, prefix: StrOrBytes, *, limit: int | None = None) -> RangeResult:
+        """Return the keys that begin with `prefix`, in ascending order. Each one counts as read.
+
+        With `limit`, return only that many of the first keys. If there are that many, changes after the last
+        of them are no conflict, and the result's `more` is true, since further keys may follow.
+        """
         prefix = to_bytes("prefix", prefix)
         self._check_running()
-        if prefix not in self._listings:
-            self._listings[prefix] = await self._read(prefix, is_prefix=True)
-            self._reads.update((kv.key, kv) for kv in self._listings[prefix])
-        listing = self._listings[prefix]
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise ValueError(f"limit must be at least 1, or None for all keys, not {limit!r}")
+        listing = await self._list(prefix, limit)
         kvs = [kv for kv in listing if kv.key not in self._writes]
         kvs += filter(None, (self._written(key) for key in self._writes if key.startswith(prefix)))
-        kvs.sort(key=attrgetter("key"))
+        kvs = sorted(kvs, key=attrgetter("key"))[:limit]
+        whole, is_cut = prefix_range(prefix), len(kvs) == limit
+        seen = (whole[0], kvs[-1].key + b"\0") if is_cut else whole
+        self._reads.update((kv.key, kv) for kv in listing if not is_cut or kv.key < seen[1])
+        earlier = self._ranges.get(prefix, seen)
+        self._ranges[prefix] = whole if whole in (earlier, seen) else max(earlier, seen)
         header = replace(listing.header, revision=self._revision)
-        return RangeResult(header, tuple(kvs), more=False, count=len(kvs))
+        return RangeResult(header, tuple(kvs), more=is_cut, count=len(kvs))
 
     def put(
         self, key: StrOrBytes, value: StrOrBytes = b"", *, lease: int = 0, ttl_s: int | None = None
     ) -> None:
         """Set `key` to `value` when the transaction commits. The options are those of `Client.put`."""
         key = to_bytes("key", key)
-        self._check_running()
+        self._check_writable()
         self._writes[key] = Put(key, to_bytes("value", value), lease, ttl_s=ttl_s)
 
     def delete(self, key: StrOrBytes) -> None:
         """Delete `key`, if it exists, when the transaction commits."""
         key = to_bytes("key", key)
-        self._check_running()
+        self._check_writable()
         self._writes[key] = Delete(key)
+
+    @property
+    def _revision(self) -> int:
+        return self._header.revision if self._header else 0
 
     def _check_running(self) -> None:
         if self._has_ended:
             raise RuntimeError("the transaction has ended: use it only until its function returns")
+
+    def _check_writable(self) -> None:
+        self._check_running()
+        if self._is_read_only:
+            raise RuntimeError("the transaction cannot write, since transact was called with read_only=True")
 
     def _written(self, key: bytes) -> KeyValue | None:
         write = self._writes[key]
@@ -118,100 +112,81 @@ class Transaction:
             return None
         return KeyValue(key, to_bytes("value", write.value), 0, 0, 0, write.lease)
 
+    async def _list(self, prefix: bytes, limit: int | None) -> RangeResult:
+        """Return the stored keys of a prefix: all of them, or enough for `limit` to survive the deletes."""
+        while True:  # another task of the function may delete more during the read
+            deleted = (key for key, write in self._writes.items() if isinstance(write, Delete))
+            needed = limit + sum(key.startswith(prefix) for key in deleted) if limit else 0
+            listing = self._listings.get(prefix)
+            if listing is not None and (not listing.more or 0 < needed <= len(listing.kvs)):
+                return listing
+            self._listings[prefix] = await self._read(prefix, is_prefix=True, limit=needed)
+
     async def _read_key(self, key: bytes) -> KeyValue | None:
         """Read a key at the transaction's revision. That is usually its latest version, which a member finds
         much faster, and without asking the leader."""
-        if self._revision:
+        if revision := self._revision:
             latest = await self._client.range(key, serializable=True, timeout_s=self._timeout_s)
             kv = next(iter(latest), None)
             valid_from = kv.mod_revision if kv else latest.header.revision
-            if valid_from <= self._revision <= latest.header.revision:
+            if valid_from <= revision <= latest.header.revision:
                 return kv
-            self._is_outdated |= kv is not None and kv.mod_revision > self._revision
+            self._is_outdated |= kv is not None and kv.mod_revision > revision
         return next(iter(await self._read(key, is_prefix=False)), None)
 
-    async def _read(self, key: bytes, *, is_prefix: bool) -> RangeResult:
+    async def _read(self, key: bytes, *, is_prefix: bool, limit: int = 0) -> RangeResult:
         """Read at the transaction's revision. The first response determines it."""
-        read, revision = self._client.get_prefix if is_prefix else self._client.range, self._revision
+        client, revision, timeout_s = self._client, self._revision, self._timeout_s
         try:
-            found = await read(key, revision=revision, timeout_s=self._timeout_s)
+            if limit:
+                found = await client.range(
+                    *prefix_range(key), limit=limit, revision=revision, timeout_s=timeout_s
+                )
+            else:
+                read = client.get_prefix if is_prefix else client.range
+                found = await read(key, revision=revision, timeout_s=timeout_s)
         except RequestRefused as error:
             self._is_compacted |= error.message == COMPACTED_TEXT
             raise
-        self._revision = self._revision or found.header.revision
+        self._header = self._header or found.header
         if not revision and found.header.revision != self._revision:  # a concurrent read was answered first
-            return await self._read(key, is_prefix=is_prefix)
+            return await self._read(key, is_prefix=is_prefix, limit=limit)
         return found
 
     def _to_txn(self) -> Txn:
         keys = (Compare("MOD", key, "=", kv.mod_revision if kv else 0) for key, kv in self._reads.items())
-        ranges = map(prefix_range, self._listings)
-        prefixes = (Compare("MOD", key, "<", self._revision + 1, range_end) for key, range_end in ranges)
-        return Txn((*keys, *prefixes), tuple(self._writes.values()))
+        ranges = (Compare("MOD", key, "<", self._revision + 1, end) for key, end in self._ranges.values())
+        return Txn((*keys, *ranges), tuple(self._writes.values()))
 
+    # --- why it has conflicted ------------------------------------------------------------------------------
 
-class Attempts[Result]:
-    """The runs of one call of `transact`. Each sets `result` in a `with` block, and then calls `commit`."""
+    def _record_own_write(self, write: OwnWrite) -> None:
+        if not self._has_ended:  # a task that the function has started may go on writing
+            self._own_writes.append(write)
 
-    result: Result
+    def _key_changed_by_itself(self) -> bytes | None:
+        """Return a key that the function has read here, and changed directly after this revision."""
+        if not (self._own_writes and self._header):
+            return None
+        read = [*((key, b"") for key in self._reads), *self._ranges.values()]
+        for write in self._own_writes:
+            if write.cluster_id == self._header.cluster_id and write.revision > self._revision:
+                for keys in (each for each in read if overlap(each, write.keys)):
+                    return max(keys[0], write.keys[0])
+        return None
 
-    def __init__(self, client: BasicClient, ack: AckWish | None, deadline: Deadline) -> None:
-        self._client = client
-        self._ack = ack
-        self._deadline = deadline
-        self._conflicts = 0
-
-    def __enter__(self) -> Transaction:
-        # Each request gets the whole timeout. A txn that was cut short would have an unknown outcome.
-        self._transaction = Transaction(self._client, self._deadline.limit_s)
-        return self._transaction
-
-    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
-        """End the run. If its revision was compacted, discard whatever the function made of that error."""
-        self._transaction._has_ended = True
-        return self._transaction._is_compacted and isinstance(error, Exception)
-
-    async def commit(self) -> bool:
-        """Commit the latest run. After a conflict, back off and return False. Raises ClientError."""
-        now_s = asyncio.get_running_loop().time
-        sent_s = now_s()
-        if not self._transaction._is_compacted and await self._write():
-            return True
-        backoff_s = max(now_s() - sent_s, _BACKOFF_S_MIN) * 2 ** min(self._conflicts, _BACKOFF_DOUBLINGS_MAX)
-        self._conflicts += 1
-        if not self._deadline.left_s:
-            raise TransactionConflict(
-                f"nothing was written: for {self._deadline.limit_s:g} s, what the function had read kept "
-                f"changing before it could commit (runs: {self._conflicts}). Retry, or raise timeout_s",
-                code="ABORTED",
-                is_write=True,
-            )
-        await asyncio.sleep(random.uniform(0, min(backoff_s, self._deadline.left_s)))
-        return False
-
-    async def _write(self) -> bool:
-        """Send the writes of the latest run, if it has any. Return False after a conflict."""
-        if not self._transaction._writes:
-            return True
-        if self._transaction._is_outdated:
-            return False
-        txn = self._transaction._to_txn()
-        try:
-            return (await self._client.txn(txn, ack=self._ack, timeout_s=self._deadline.limit_s)).succeeded
-        except (AppliedWithFault, NothingWritten) as error:
-            if error.succeeded is False:
-                return False
-            error.result = self.result
-            raise
-        except RequestRefused as error:
-            if not is_too_large(error):
-                raise
-            raise RequestRefused(
-                f"the transaction does not fit into one txn, so split it: it reads {len(txn.compare):,} keys "
-                f"and prefixes, and writes {len(txn.success):,} keys, in {txn.to_request().ByteSize():,} "
-                f"bytes. By default, the limits are {TXN_OPERATIONS_MAX} of each (--max-txn-ops) and 1.5 MiB "
-                "(--max-request-bytes)",
-                code=error.code,
-                endpoint=error.endpoint,
-                is_write=True,
-            ) from error
+    async def _changed_key(self, timeout_s: float) -> bytes | None:
+        """Return a key that differs now from what the function has read. Raises ClientError."""
+        reads = [Range(key, keys_only=True) for key in self._reads]
+        reads += (
+            Range(*keys, limit=1, keys_only=True, min_mod_revision=self._revision + 1)
+            for keys in self._ranges.values()
+        )
+        found = (await self._client.txn(Txn(success=tuple(reads)), timeout_s=timeout_s)).responses
+        for read, result in zip(reads, found, strict=True):
+            assert isinstance(result, RangeResult)
+            if result.kvs and result.kvs[0].mod_revision > self._revision:
+                return result.kvs[0].key
+            if not (result.kvs or read.range_end) and self._reads[key := to_bytes("key", read.key)]:
+                return key
+        return None

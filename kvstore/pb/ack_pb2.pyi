@@ -200,6 +200,16 @@ class AckSetLabelsResponse(_message.Message):
     header: _rpc_pb2.ResponseHeader
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ...) -> None: ...
 
+class AckBarrierRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class AckBarrierResponse(_message.Message):
+    __slots__ = ("header",)
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ...) -> None: ...
+
 class ConfirmWriteRequest(_message.Message):
     __slots__ = ("term", "index")
     TERM_FIELD_NUMBER: _ClassVar[int]

@@ -13,8 +13,8 @@ declares the cluster degraded. A leader that has lost its majority cannot commit
 reports that a majority was enough.
 
 An *ack barrier* waits for the last committed entry as if it were a write. A member that has an entry has all
-earlier entries, so the verdict covers everything that the caller has written or read. After a barrier times
-out, later barriers fail fast until the policy is met for its entry, since they could not finish sooner.
+earlier entries, so the verdict covers everything that the caller has written or read. After a barrier without
+a request times out, later ones fail fast until the policy is met for its entry: they could not finish sooner.
 
 Waiting writes are grouped by request and kept in log order, so a report costs one check per group plus one
 per finished write. They count against the proposal limits. Each has a future but no task. A crash ends the
@@ -223,13 +223,27 @@ class AckWaits:
         self._add(_Waiter(sequence, future, command, result, request, size, self._clock(), due_s, key))
 
     def begin_barrier(
-        self, sequence: int, future: asyncio.Future[object], committed: LogPosition, due_s: float
+        self,
+        sequence: int,
+        future: asyncio.Future[object],
+        committed: LogPosition,
+        request: AckRequest | None,
+        due_s: float,
     ) -> None:
         """Start an ack barrier for `committed`, the position of the last committed entry."""
+        key = (
+            _BARRIER
+            if request is None
+            else _group_key(request, is_exempt=not self.is_on)._replace(is_barrier=True)
+        )
         waiter = _Waiter(
-            sequence, future, committed, None, _BARRIER.request, 0, self._clock(), due_s, _BARRIER
+            sequence, future, committed, None, request or AckRequest(), 0, self._clock(), due_s, key
         )
         self._add(waiter)
+        if request is not None:
+            if request.asks:
+                self.request_reports()
+            return
         thresholds = self._thresholds_for(_BARRIER)
         if thresholds.view is not None and thresholds.met_index < self._timed_out_barrier_index:
             waiter.is_overdue = True
@@ -395,7 +409,7 @@ class AckWaits:
 
     def _record_timeout(self, waiter: _Waiter) -> None:
         self.counters.wait_timeouts += 1
-        if waiter.group_key.is_barrier:
+        if waiter.group_key is _BARRIER:  # one caller's short timeout must not fail the others
             self._timed_out_barrier_index = waiter.index
 
     def _count_request(self, request: AckRequest, count: int) -> None:

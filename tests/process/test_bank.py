@@ -89,7 +89,7 @@ class Bank:
 
         while self._is_open:
             with suppress(ClientError):
-                assert await self.client.transact(total) == BALANCE * len(ACCOUNTS)
+                assert await self.client.transact(total, read_only=True) == BALANCE * len(ACCOUNTS)
             await asyncio.sleep(0.1)
 
     async def _check_books(self):

@@ -201,6 +201,7 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
         "Set": ROOT_WRITE,
         "SetLabels": ROOT_WRITE,
         "ConfirmWrite": USER_READ,
+        "Barrier": USER_READ,
     },
 }
 RULES: Final = {

@@ -20,6 +20,8 @@ RETRY_KEY = "quorumlog-retry"
 """Marks the retry of an idempotent write whose earlier attempt may have been applied."""
 SESSION_KEY = "quorumlog-session"
 """The metadata key for a write's session and sequence number (proto/kvstore/pb/session.proto)."""
+POLICY_TRAILERS: Trailers = (("quorumlog-ack-policy", "on"),)
+"""Tell the client of a read that a failover could lose what it returns, until an ack barrier has passed."""
 SLOW_TRAILERS: Trailers = (("quorumlog-slow", "true"),)
 """Trailers that hint to quorumlog's client that another member would be faster."""
 

@@ -42,7 +42,7 @@ from kvstore.server.requests.ack_metadata import (
     parse_ack_options,
     policy_unmet,
 )
-from kvstore.server.requests.calls import RETRY_KEY, SLOW_TRAILERS, Call, DirectCall
+from kvstore.server.requests.calls import POLICY_TRAILERS, RETRY_KEY, SLOW_TRAILERS, Call, DirectCall
 from kvstore.server.requests.disk_admission import DiskAdmission
 from kvstore.server.requests.large_writes import LargeWrites
 from kvstore.server.requests.reserved import SPARED_TRAILER, Narrowed, ReservedKeys
@@ -231,6 +231,10 @@ class ApiContext:
     def hints(self) -> Trailers:
         """Return the trailers that any response may carry."""
         return SLOW_TRAILERS if self.replica.is_slow else ()
+
+    def read_hints(self) -> Trailers:
+        """Return the trailers of the response to a range request."""
+        return self.hints() + POLICY_TRAILERS if self.replica.ack_wait_s else self.hints()
 
     def share_for(self, call: Call) -> ResponseShare:
         """Return a read's share of the memory budget for responses."""

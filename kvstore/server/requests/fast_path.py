@@ -242,7 +242,7 @@ class FastPathKv:
         else:
             if not call.has_room_for(reply):
                 return False
-            call.answer(reply, context.hints())
+            call.answer(reply, context.read_hints())
         return True
 
     def _answer_ranges(self, batch: _BarrierGroup) -> Sliced[None]:
@@ -256,7 +256,7 @@ class FastPathKv:
             if reply is None or not call.has_room_for(reply):
                 call.fall_back(batch.waited_s())
             else:
-                call.answer(reply, context.hints())
+                call.answer(reply, context.read_hints())
             yield
 
 

@@ -20,13 +20,23 @@ from kvstore.errors import (
     Code,
 )
 from kvstore.pb import ack_pb2 as pb
-from kvstore.server.requests.ack_metadata import refuse_ack_options
+from kvstore.pb.rpc_pb2 import TxnResponse
+from kvstore.server.requests.ack_metadata import (
+    ACK_KEY,
+    AckOptions,
+    ack_trailers,
+    check_satisfiable,
+    parse_ack_options,
+    policy_unmet,
+    refuse_ack_options,
+)
 from kvstore.server.requests.calls import Call, Method
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.services import ack_status
 from kvstore.server.services.published import update_published
 from raft import (
     AckPolicy,
+    AckRequest,
     AckRequirement,
     AckSettings,
     AckStage,
@@ -35,6 +45,7 @@ from raft import (
     ChangeRefused,
     LabelRule,
     OnTimeout,
+    PolicyUnmet,
     RaftError,
     WaitPoint,
     WriteFate,
@@ -85,6 +96,7 @@ class AckService:
             Method(path + "Set", pb.AckSetRequest, self.set),
             Method(path + "SetLabels", pb.AckSetLabelsRequest, self.set_labels),
             Method(path + "ConfirmWrite", pb.ConfirmWriteRequest, self.confirm_write),
+            Method(path + "Barrier", pb.AckBarrierRequest, self.barrier),
         ]
 
     async def get(self, request: pb.AckGetRequest, call: Call) -> pb.AckGetResponse:
@@ -171,6 +183,28 @@ class AckService:
         except RaftError as error:
             raise context.api_error(error) from error
         return context.with_header(pb.ConfirmWriteResponse(fate=_WRITE_OUTCOMES[outcome]))
+
+    async def barrier(self, request: pb.AckBarrierRequest, call: Call) -> pb.AckBarrierResponse:
+        context, replica = self._context, self._context.replica
+        context.admit(call)
+        options = parse_ack_options(call.metadata_under(ACK_KEY)) or AckOptions(AckRequest(), is_leader=False)
+        if options.is_leader:
+            raise _invalid(ValueError(f"a barrier cannot have the metadata {ACK_KEY}"))
+        await context.read_barrier(call)
+        check_satisfiable(options.request, replica.acks)
+        revision, timeout_s = (
+            context.store.revision,
+            context.write_timeout_s(call, options.request.timeout_ms),
+        )
+        try:
+            call.set_trailers(
+                ack_trailers(await replica.ack_barrier(ack=options.request, timeout_s=timeout_s))
+            )
+        except PolicyUnmet as error:
+            raise policy_unmet(error, TxnResponse(header={"revision": revision})) from error
+        except RaftError as error:
+            raise context.api_error(error) from error
+        return context.with_header(pb.AckBarrierResponse(), revision)
 
     async def _apply_change(
         self, call: Call, requested: AckRequirement | None, change: Callable[..., Awaitable[None]]

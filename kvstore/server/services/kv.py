@@ -125,7 +125,7 @@ class KvService:
             await context.wait_for_revision(request.revision, call)
         else:
             await context.read_barrier(call)
-        if hints := context.hints():
+        if hints := context.read_hints():
             call.set_trailers(hints)
 
     async def range(self, request: RangeRequest, call: Call) -> Reply:

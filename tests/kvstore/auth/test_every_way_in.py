@@ -16,7 +16,7 @@ from tests.support.kvstore.auth import PASSWORD, Server, new_password
 OPEN = {"Auth/Authenticate", "Auth/AuthStatus"}
 FOR_ANY_USER = {
     *("Lease/LeaseGrant", "Lease/LeaseLeases", "Cluster/MemberList", "Maintenance/Status"),
-    *("Ack/Get", "Ack/ConfirmWrite", "Sessions/Open", "History/Readable", "History/Source"),
+    *("Ack/Get", "Ack/ConfirmWrite", "Ack/Barrier", "Sessions/Open", "History/Readable", "History/Source"),
 }
 """Every other method must refuse a user without permissions, so a new one fails here until it has a rule."""
 

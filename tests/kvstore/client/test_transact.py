@@ -4,12 +4,15 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from contextvars import Context
 from dataclasses import dataclass
+from random import Random
 
 import pytest
 
 from kvstore.client import (
     AckReport,
+    AckWish,
     Client,
     NothingWritten,
     OutcomeUnknown,
@@ -183,24 +186,151 @@ def test_threads_lose_no_update(blocking, key):
         assert sorted(pool.map(blocking.transact, [increment] * 20)) == list(range(1, 21))
 
 
-async def test_conflicts_end_at_the_timeout(client, key, monkeypatch):
+@pytest.mark.sampled(cases=3)
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("change", ["update", "delete", "create"])
+async def test_conflicts_end_at_the_timeout_and_name_a_key(client, key, monkeypatch, read, change):
+    exists, interfere = CHANGES[change]
     runs, deadline = [], Deadline(60)
-    monkeypatch.setattr(client._calls, "deadline", lambda timeout_s: Deadline(60) if timeout_s else deadline)
+    await client.put(key + "/z")
+
+    async def as_another_task(write):
+        await asyncio.create_task(write, context=Context())
 
     async def function(tx):
-        runs.append(await tx.get(key))
-        await client.put(key, "other", timeout_s=60)
+        monkeypatch.undo()
+        await as_another_task(client.put(key + "/a") if exists else client.delete(key + "/a"))
+        await tx.get(key + "/z")
+        runs.append(await READS[read](tx, key))
+        await as_another_task(interfere(client, key))
         tx.put(key, "own")
-        if len(runs) == 3:
+        if len(runs) == 5:
             deadline._end_s = 0
 
-    with pytest.raises(TransactionConflict, match=r"nothing was written: for 60 s.*runs: 3") as raised:
+    monkeypatch.setattr(client._calls, "deadline", lambda _: deadline)
+    with pytest.raises(TransactionConflict, match=r"nothing was written: for 60 s.*runs: 5") as raised:
         await client.transact(function)
-    assert raised.value.retryable and (await client.get(key, timeout_s=60)).value == b"other"
+    assert repr(f"{key}/a".encode()) in str(raised.value)
+    assert raised.value.retryable and await client.get(key) is None
+
+
+DIRECT_WRITES = {
+    "put": lambda client, key: client.put(key),
+    "txn": lambda client, key: client.txn(Txn().then(Txn().then(Put(key)))),
+    "nested": lambda client, key: client.transact(lambda tx: tx.put(key)),
+}
+
+
+@pytest.mark.sampled(cases=3)
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("write", DIRECT_WRITES)
+def test_a_function_that_conflicts_with_itself_is_stopped(blocking, key, read, write):
+    def function(tx):
+        READS[read](tx, key)
+        DIRECT_WRITES[write](blocking, key + "/a")
+        tx.put(key)
+
+    with pytest.raises(RuntimeError, match=r"conflicts with itself.*/a'.*have taken effect \(runs: 3\)"):
+        blocking.transact(function)
+    assert blocking.get(key + "/a").version == 3 and blocking.get(key) is None
+
+
+async def test_the_tasks_of_a_function_belong_to_it(client, key):
+    async def function(tx):
+        await tx.get(key)
+        await asyncio.gather(client.put(key, "direct"))
+        tx.put(key, "own")
+
+    with pytest.raises(RuntimeError, match="conflicts with itself"):
+        await client.transact(function)
+
+
+def test_other_threads_and_harmless_direct_writes_do_not_stop_it(blocking, key):
+    runs = []
+
+    def function(tx):
+        blocking.put(key, "before the read")
+        runs.append(tx.get(key))
+        blocking.put(key + "/unread")
+        blocking.delete(key + "/absent")
+        tx.get(key + "/absent")
+        if len(runs) < 5:
+            pool.submit(blocking.put, key).result()
+        tx.put(key, "own")
+
+    with ThreadPoolExecutor(1) as pool:
+        blocking.transact(function)
+    assert len(runs) == 5
+
+
+NAMES = "abcdef"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_limited_listing_is_the_start_of_a_sorted_dict(blocking, key, seed):
+    random = Random(seed)
+    model = dict.fromkeys(random.sample(NAMES, 4), "old")
+    blocking.txn(Txn().then(*(Put(key + name, value) for name, value in model.items())))
+
+    def function(tx):
+        for _ in range(30):
+            name, limit = random.choice(NAMES), random.choice([None, *range(1, 8)])
+            if random.random() < 0.5:
+                tx.delete(key + name)
+                model.pop(name, None)
+            else:
+                tx.put(key + name, "new")
+                model[name] = "new"
+            found = tx.get_prefix(key, limit=limit)
+            assert list(values(found, key).items()) == sorted(model.items())[:limit]
+
+    blocking.transact(function)
+    assert values(blocking.get_prefix(key), key) == model
+
+
+@pytest.mark.sampled(cases=6)
+@pytest.mark.parametrize(
+    ("limit", "change", "name", "is_conflict"),
+    [
+        *((2, "put", name, True) for name in ("a", "b", "c", "d")),
+        *((2, "put", name, False) for name in ("d\0", "e", "f")),
+        (2, "delete", "d", True),
+        (2, "delete", "f", False),
+        (3, "put", "g", False),
+        (4, "put", "g", True),
+    ],
+)
+def test_a_limited_listing_conflicts_up_to_its_last_key(blocking, key, limit, change, name, is_conflict):
+    blocking.txn(Txn().then(*(Put(f"{key}/{each}") for each in "bdf")))
+    runs = []
+
+    def function(tx):
+        runs.append(tx.get_prefix(key + "/", limit=limit))
+        if len(runs) == 1:
+            getattr(blocking, change)(f"{key}/{name}")
+        tx.put(key)
+
+    blocking.transact(function)
+    assert len(runs) == 1 + is_conflict
+
+
+def test_workers_take_each_job_of_a_long_queue_once(blocking, key):
+    for start in 0, 100:
+        blocking.txn(Txn().then(*(Put(f"{key}/{n:03}", str(n)) for n in range(start, start + 70))))
+
+    def take(tx):
+        jobs = tx.get_prefix(key + "/", limit=5)
+        for job in jobs:
+            tx.delete(job.key)
+        return [int(job.value) for job in jobs]
+
+    with ThreadPoolExecutor(3) as pool:
+        taken = [job for jobs in pool.map(blocking.transact, [take] * 30) for job in jobs]
+    assert sorted(taken) == [*range(70), *range(100, 170)]
 
 
 TOO_LARGE = {
-    "reads 130 keys and prefixes, and writes 1 keys": lambda tx, key: tx.get_prefix(key),
+    "limit=N.*reads 130 keys and prefixes, and writes 1 keys": lambda tx, key: tx.get_prefix(key),
     "writes 129 keys": lambda tx, key: [tx.delete(f"{key}/{n}") for n in range(128)],
     "in 1,6": lambda tx, key: tx.put(key + "/large", bytes(1_600_000)),
     "in 5,0": lambda tx, key: tx.put(key + "/large", bytes(5_000_000)),
@@ -233,17 +363,43 @@ async def test_misuse_is_refused_and_writes_nothing(client, blocking, key):
     async def put(tx):
         tx.put(key)
 
+    async def generator(tx):
+        yield tx.put(key)
+
     with pytest.raises(TypeError, match="needs a plain function"):
         blocking.transact(put)
     with pytest.raises(TypeError, match="needs an async function"):
         await client.transact(lambda tx: tx.put(key))
     with pytest.raises(TypeError, match="value must be str or bytes, not int"):
         blocking.transact(lambda tx: tx.put(key, 7))
+    for limit in 0, -1, True, 1.0:
+        with pytest.raises(ValueError, match="limit must be at least 1"):
+            blocking.transact(lambda tx, limit=limit: tx.get_prefix(key, limit=limit))
+    for method in "put", "delete":
+        with pytest.raises(RuntimeError, match="read_only=True"):
+            blocking.transact(lambda tx, method=method: getattr(tx, method)(key), read_only=True)
+    with pytest.raises(ValueError, match="waits for no acknowledgements"):
+        blocking.transact(lambda _: None, read_only=True, ack=AckWish(replicas=1))
+    with pytest.raises(TypeError, match="generator function"):
+        blocking.transact(lambda tx: (yield tx.put(key)))
+    with pytest.raises(TypeError, match="generator function"):
+        await client.transact(generator)
     ended = blocking.transact(lambda tx: tx)
     for method in ended.get, ended.get_prefix, ended.put, ended.delete:
         with pytest.raises(RuntimeError, match="has ended"):
             method(key)
     assert await client.get(key) is None
+
+
+async def test_without_a_policy_a_reader_sends_only_its_reads(client, key, monkeypatch):
+    monkeypatch.setattr(client._calls, "write", None)
+    assert await client.transact(lambda tx: tx.get(key)) is None
+
+
+async def test_etcd_cannot_confirm_the_acknowledgements_of_a_reader(etcd, key):
+    async with Client(etcd, timeout_s=60) as client:
+        with pytest.raises(NothingWritten, match="reports no acknowledgements"):
+            await client.transact(lambda tx: tx.get(key), ack=AckWish(replicas=1))
 
 
 def executed(kind, succeeded):

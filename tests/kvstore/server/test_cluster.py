@@ -451,6 +451,7 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         ("/quorumlogpb.Ack/Set", ack_pb2.AckSetRequest()),
         ("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsRequest()),
         ("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteRequest(term=1, index=1)),
+        ("/quorumlogpb.Ack/Barrier", b""),
     ):
         answer = client.call(method, request)
         assert told(answer) == ("UNAVAILABLE", "rpc not supported for learner"), method
@@ -473,7 +474,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
     assert names == {
         *("Range", "Put", "DeleteRange", "Txn", "Compact", "Status", "Alarm", "Hash", "HashKV", "Defragment"),
         *("MemberList", "MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "MemberReplace"),
-        *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite"),
+        *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite", "Barrier"),
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
         *("Open", "Readable", "Source", "Log", "Base"),

@@ -257,8 +257,8 @@ class LocalReplica:
     def read_barrier_for(self, waiter: Waiter, *, timeout_s: float) -> None:
         _relay(asyncio.ensure_future(self.read_barrier(timeout_s=timeout_s)), waiter)
 
-    async def ack_barrier(self, *, timeout_s: float) -> None:
-        pass
+    async def ack_barrier(self, *, timeout_s: float, ack: AckRequest | None = None) -> AckedResult:
+        return AckedResult(None, 0, 0)
 
     async def propose_leader_acked(self, command: bytes, /, *, timeout_s: float) -> LeaderAck:
         if self.failure is not None:
