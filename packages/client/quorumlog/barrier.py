@@ -284,8 +284,10 @@ class Barrier:
                 After a deadlock, the work is rolled back and run again.
             if_no_record: What a compensation does if its action has succeeded, but has no record in this
                 database. "run" is for an action that uses no barrier or another database, and "skip" for one
-                that does not always come to this use of the barrier. The default, "ask", refuses the call
-                until an operator decides, since the database may have lost the action.
+                that sometimes returns before this use of the barrier. Uses are matched by their order, so an
+                action must not leave out one that others follow. The default, "ask", refuses the call until
+                an operator decides, since the database may have lost the action. This needs a barrier from
+                `from_query`.
 
         Returns:
             The result of `work`, the recorded result for a duplicate, or None for a compensation that has
