@@ -8,7 +8,7 @@ import re
 import tomllib
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT
 from quorumlog_cli.hosts.names import Host, parse_ip
@@ -38,14 +38,22 @@ class Member(NamedTuple):
         """Read the ports, which the user may have edited. Raises ValueError."""
         settings = tomllib.loads(text)
 
-        def port(name: str, default: int) -> int:
-            urls = settings.get(name) or ""
-            return urlsplit(str(urls[0] if isinstance(urls, list) else urls).split(",")[0]).port or default
+        def urls(name: str) -> list[SplitResult]:
+            value = settings.get(name, "")
+            texts = value if isinstance(value, list) else str(value).split(",")
+            return [urlsplit(str(each).strip()) for each in texts]
 
-        client = port("advertise-client-urls", _CLIENT_PORT)
-        coordinator = port("listen-coordinator-urls", _COORDINATOR_PORT)
-        endpoint_ports = dict(zip(_ENDPOINT_PORTS, (client, coordinator), strict=True))
-        return cls(host, port("initial-advertise-peer-urls", _PEER_PORT), endpoint_ports)
+        def port(default: int, *names: str) -> int:
+            found = (url.port for name in names for url in urls(name) if url.hostname in addresses)
+            return next(filter(None, found), default)
+
+        peer = "initial-advertise-peer-urls"
+        addresses = {"::", "0.0.0.0", *(url.hostname for url in urls(peer))}  # noqa: S104 - only compared
+        client = port(_CLIENT_PORT, "advertise-client-urls", "listen-client-urls")
+        coordinator = port(_COORDINATOR_PORT, "listen-coordinator-urls")
+        return cls(
+            host, port(_PEER_PORT, peer), dict(zip(_ENDPOINT_PORTS, (client, coordinator), strict=True))
+        )
 
     def endpoint(self, variable: str) -> str:
         return self.host.url(self.endpoint_ports[variable])
@@ -171,7 +179,7 @@ def update_endpoints(
 
     def update(line: re.Match[str]) -> str:
         variable, urls, has_members = line[1], [], False
-        for url in line[3].split(","):
+        for url in map(str.strip, line[3].split(",")):
             start, _, port = url.rpartition(":")
             if (name := names.get(start.removeprefix("https://"))) is None:
                 urls.append(url)
@@ -184,9 +192,11 @@ def update_endpoints(
         for member in added if has_members else ():
             if not any(f"//{member.host.url_host}:" in url for url in urls):
                 urls.append(member.endpoint(variable))
+        if urls == [*map(str.strip, line[3].split(","))]:
+            return line[0]
         return f"export {variable}={line[2]}{','.join(dict.fromkeys(urls))}{line[2]}"
 
-    return re.sub(rf"""(?m)^export ({"|".join(_ENDPOINT_PORTS)})=(['"]?)([^'"\s]*)\2""", update, text)
+    return re.sub(rf"""(?m)^export ({"|".join(_ENDPOINT_PORTS)})=(['"])(.*?)\2""", update, text)
 
 
 def _setting_pattern(name: str) -> str:

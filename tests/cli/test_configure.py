@@ -480,6 +480,17 @@ def test_edited_ports_are_kept(tmp_path: Path, arguments: str) -> None:
         assert endpoints[3:] == ["9:16789", "2:26789", f"{last}:36789"]
 
 
+def test_only_a_members_own_url_gives_its_port() -> None:
+    configure("n1=10.0.0.1", "db2.example")
+    for path in "hosts/n1/quorumlog.toml", "hosts/db2.example/quorumlog.toml":
+        edit(path, '(listen-coordinator-urls = ")(.*):36789', r"\1https://127.0.0.1:8000, \2:9000")
+        edit(path, 'advertise-client-urls = ".*"', 'advertise-client-urls = ["https://lb.example:443"]')
+    edit("clients/admin/env", ",https", ", https")
+    configure("n3=10.0.0.3", "--client", "app")
+    assert re.findall(r":(\d+)[,']", text_of("clients/app/env")) == [*["2379"] * 3, "9000", "9000", "36789"]
+    assert "10.0.0.3:2379" in text_of("clients/admin/env")
+
+
 @pytest.mark.sampled(cases=2)
 @pytest.mark.parametrize("later", ["--renew", "--renew n3", "--move n1=10.0.0.9", "--metrics"])
 def test_no_later_change_of_a_host_carries_a_restore(tmp_path: Path, later: str) -> None:
