@@ -16,7 +16,7 @@ from docs.reference.markup import WIDTH, blocks, code, items, link
 
 SECTIONS: Final = {
     "Clients": ("client", "sync"),
-    "Transactions on keys": ("transaction",),
+    "Transactions on keys": ("transaction", "attempts"),
     "Operations": ("operations", "key_ranges"),
     "Results": ("results", "watch"),
     "History and undo": ("history", "undo"),

@@ -115,9 +115,10 @@ class Attempts[Result]:
         """Return whether the caller gets the error of the latest run. If what that has read is gone, discard
         whatever the function made of it, back off, and return False. Raises like `commit`."""
         began_s = asyncio.get_running_loop().time()
-        # Like a result, an error may tell the caller what the function has read, unless it only says "retry".
+        # Like a result, an error may tell the caller what the function has read. A ClientError tells what
+        # became of a request instead, which must not be hidden.
         if not self._transaction._is_compacted and (
-            isinstance(error, Unavailable) or await self._confirm_reads()
+            isinstance(error, ClientError) or await self._confirm_reads()
         ):
             return True
         await self._back_off(began_s)

@@ -42,6 +42,8 @@ async def test_it_waits_for_the_policy(sites, member):
                 await client.transact(function)
             error = raised.value
             assert (error.result, error.applied, error.retryable, error.ack.met) == (result, "no", True, "no")
+        with pytest.raises(PolicyUnmet):
+            await client.transact(lambda tx: asyncio.gather(tx.get("receipt"), client.put("direct")))
         assert await client.transact(pay, read_only=True) == "paid before"
         sites.is_cut = False
         await asyncio.sleep(5)

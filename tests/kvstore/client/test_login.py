@@ -72,7 +72,7 @@ class Server:
             if self.accepts(context):
                 revision = request.create_request.start_revision
                 self.watched_from.append(revision)
-                await context.write(rpc_pb2.WatchResponse(created=True))
+                await context.write(rpc_pb2.WatchResponse(header={"cluster_id": 1}, created=True))
                 reply = rpc_pb2.WatchResponse()
                 reply.events.add().kv.mod_revision = revision
                 await context.write(reply)

@@ -17,7 +17,7 @@ def test_the_programs_of_the_page(tmp_path: Path, capsys: pytest.CaptureFixture[
     with running_etcd(tmp_path) as etcd:  # its own: other tests would add to the history, or compact it
         program.write_text(re.sub(r'"127\.0\.0\.1:[^"]*"', repr(etcd.endpoint), "\n".join(blocks)))
         runpy.run_path(str(program))["client"].close()
-    printed = "b'admin'\nuser/ada admin\nuser/bob guest\n100\n70\n"
+    printed = "b'admin'\nuser/ada admin\nuser/bob guest\n100\n70\nb'send the invoice'\n"
     printed += "['PUT', 'DELETE']\n[b'user/bob']\n"
     printed += "{'config/color': 'red'} is current\n{'config/color': 'blue'} is current\n"
     printed += "True\n"

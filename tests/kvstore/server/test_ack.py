@@ -97,7 +97,7 @@ def test_under_a_policy_every_write_reports_its_acknowledgements(server: LocalSe
     _, trailers = client.call_with_trailers("KV/Put", PUT)
     assert (trailers["quorumlog-ack-met"], trailers["quorumlog-ack-state"]) == ("no", "degraded")
     _, trailers = client.call_with_trailers("KV/Range", RangeRequest(key=b"k"))
-    assert trailers == {}
+    assert trailers == {"quorumlog-ack-policy": "on"}
 
 
 def test_a_write_may_ask_for_more(server: LocalServer, client: Client) -> None:
