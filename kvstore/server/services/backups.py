@@ -130,8 +130,9 @@ async def paced(
         now_s = perf_counter()
         if piece:
             yield piece
-            if (waited_s := perf_counter() - now_s) > BURST_S:  # for the reader, which serves as a pause
-                started_s, turn_s = perf_counter(), waited_s
+            if perf_counter() - now_s > BURST_S:  # a wait for the reader serves as the pause
+                turn_s = await _pause(0)
+                started_s = perf_counter()
             now_s = perf_counter()
         is_idle = idleness.is_idle(now_s)
         if is_idle:

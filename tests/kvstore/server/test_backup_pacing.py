@@ -69,6 +69,19 @@ async def test_a_wait_for_the_reader_serves_as_the_pause(monkeypatch):
     assert loop.now_s == pytest.approx(PIECES * (PIECE_S + 2 * BURST_S))
 
 
+async def test_a_slow_reader_does_not_lengthen_the_bursts(monkeypatch):
+    loop = Loop(monkeypatch)
+
+    async def produce():
+        for _ in range(PIECES):
+            loop.now_s += PIECE_S
+            yield b"piece"
+
+    async for _ in paced(produce(), lambda: 1, itertools.count().__next__):
+        loop.now_s += 0 if loop.now_s > BURST_S_MAX else BURST_S_MAX
+    assert loop.turns >= 2 * (PIECES // 4) - 2
+
+
 async def test_a_burst_without_output_ends_with_a_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
     assert await Loop(monkeypatch).send(b"") == [b""] * (PIECES // 4)
 
