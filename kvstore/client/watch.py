@@ -186,7 +186,7 @@ class _Continuity:
             or (self._has_state_at and not await self._has_state_at(self._create.start_revision - 1))
         ):
             raise _HistoryLost(first.header.revision if first.header.cluster_id else header.revision)
-        self._cluster_id = header.cluster_id
+        self._cluster_id, self._revision = header.cluster_id, header.revision
 
 
 class _Gap:

@@ -64,9 +64,10 @@ async def test_a_watch_ignores_the_header_that_a_proxy_makes_up(sites, is_lost):
 
     async with sites.client() as client:
         await fill(client, "old", 10)
-        events = client.watch_prefix("", start_revision=11)
-        await anext(events)
+        events = client.watch_prefix("", start_revision=12)
         with mock.patch.object(watch._Continuity, "check", like_grpc_proxy):
+            first = asyncio.create_task(anext(events))
+            await asyncio.sleep(1)
             if is_lost:
                 await start_empty(sites, BEHIND)
             else:
@@ -75,7 +76,7 @@ async def test_a_watch_ignores_the_header_that_a_proxy_makes_up(sites, is_lost):
                     sites.start(name)
                 await fill(client, "new", 1)
             with pytest.raises(HistoryCompacted) if is_lost else nullcontext():
-                assert (await asyncio.wait_for(anext(events), 60)).kv.value == b"new"
+                assert (await asyncio.wait_for(first, 60)).kv.value == b"new"
         await events.aclose()
 
 
