@@ -44,14 +44,14 @@ class Loop:
 
 @pytest.mark.parametrize(
     ("busy_s", "running", "share"),
-    [(0, 1, 1 / 2), (0, 4, 1 / 8), (1.01 * BURST_S, 1, 1 / 2)],
+    [(0, 1, 1 / 2), (0, 4, 1 / 8), (BURST_S, 1, 1 / 2)],
 )
 async def test_the_share_of_the_loops_time(
     monkeypatch: pytest.MonkeyPatch, busy_s: float, running: int, share: float
 ) -> None:
     loop = Loop(monkeypatch, busy_s)
     assert await loop.send(b"piece", running) == [b"piece"] * PIECES
-    assert PIECES * PIECE_S / loop.now_s == pytest.approx(share, rel=0.01 + 20 * busy_s)
+    assert PIECES * PIECE_S / loop.now_s == pytest.approx(share, rel=0.01)
 
 
 @pytest.mark.parametrize(
