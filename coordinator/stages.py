@@ -14,14 +14,13 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from coordinator.errors import BadRequest, Conflict
+from coordinator.reasons import Reason
 from coordinator.transaction import CallStatus, Transaction
 from quorumlog._protocol import holds
 from quorumlog._protocol.entries import Entry, kinds
 from quorumlog._protocol.state import Run
 
 _TEXT: Final = re.compile(r"([0-9a-f]{12})-([0-7])-([0-9]{1,12})-([0-9]{1,12})")
-_DECISIONS: Final = (*holds.REASONS_AFTER_RESTORE, holds.DIFFERS, holds.SENT_AGAIN)
-"""The reasons for attention that determine what `release` and `accept` do."""
 _KINDS_OF_ATTEMPTS: Final = kinds("begun", "attempt", "child", "request", "converted")
 """The entries that a journal may get while the same step keeps failing."""
 
@@ -44,14 +43,14 @@ class Stage(NamedTuple):
 
     @classmethod
     def of(cls, transaction: Transaction, trouble: Trouble, run: Run | None = None) -> Stage:
-        calls = transaction.calls
+        calls, phrase = transaction.calls, Reason(transaction.last_error, run).phrase
         facts = (
             transaction.created_unix_ms,  # an id may be used again
             transaction.status.value,
             len(transaction.branches),
             sorted(str(key) for key in calls if calls[key].status is not CallStatus.PREPARED),
             sorted(f"{key} {transaction.redact(url)}" for key, url in transaction.redirects.items()),
-            [reason for reason in _DECISIONS if reason in transaction.last_error],
+            [phrase] if phrase not in ("", holds.WENT_ON) else [],  # decides what `release` and `accept` do
         )
         digest = sha256(repr(facts).encode()).hexdigest()[:12]
         return cls(digest, trouble, *((run.generation, run.length) if run else ()))

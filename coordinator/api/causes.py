@@ -7,7 +7,7 @@ from coordinator.api.answers import answer
 from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route, Rule
-from coordinator.api.views import Json, ServiceView, rfc3339
+from coordinator.api.views import Json, ServiceView, failing_step, rfc3339
 from coordinator.attention.causes import Kind
 from coordinator.attention.groups import Group
 from coordinator.coordinator import Coordinator
@@ -45,6 +45,7 @@ def causes_route(coordinator: Coordinator) -> Route:
             "summary": _summary(group),
             "example": group.example,
             "reason": example.redact(reason or context.attention(example)) if example else "",
+            "failing_step": failing_step(context.reason(example)) if example else None,
         }
 
     async def show(request: Request) -> Response:

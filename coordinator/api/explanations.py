@@ -9,22 +9,21 @@ from copy import copy
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from coordinator.attention.causes import failing_step
 from coordinator.coordinator import why_irreversible
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
 from coordinator.participants.reports import Participant
 from coordinator.participants.target import address_of
+from coordinator.reasons import Reason
 from coordinator.runtime import State
 from coordinator.storage.workflows import RunState
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, Transaction
 from coordinator.workflows.responses import Location
 from quorumlog._protocol.hints import tx_command
-from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, SENT_AGAIN, WENT_ON
+from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, SENT_AGAIN
 from quorumlog._protocol.missing_records import ANSWERS, Question
 from quorumlog._protocol.redaction import redact_url
-from quorumlog._protocol.refusals import Refusal
 
 _FOLLOW_UPS: Final = ("then", "instead")
 _LISTED_CALLS_MAX: Final = 5
@@ -71,6 +70,8 @@ class Situation(NamedTuple):
 
     transaction: Transaction
     attention: str
+    reason: Reason
+    """The stored reason for attention. There is none if it follows from failing calls."""
     participant: Participant | None
     """The participant that the transaction is waiting for."""
     location: Location | None
@@ -81,10 +82,6 @@ class Situation(NamedTuple):
 
     def unix_ms(self, at: int) -> int:
         return self.to_unix_ms(at) if at < NEVER else 0
-
-    def has_reason(self, *reasons: str) -> bool:
-        """Return whether the stored reason for attention, which may join several, contains any of these."""
-        return any(reason in self.attention for reason in reasons)
 
 
 def obstacle(state: State) -> str | None:
@@ -231,7 +228,7 @@ def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
         return Next(f"nothing: {situation.obstacle}")
     if situation.location:
         return Next(_next_workflow_event(situation, situation.location))
-    if Refusal.parse(situation.attention).is_id_reused:
+    if situation.reason.refusal.is_id_reused:
         return Next("waits for an operator")
     if running := [str(key) for key in transaction.running() if not transaction.call(key).is_write_ahead]:
         return Next(f"waits for a response from {_listed(running)}")
@@ -265,15 +262,16 @@ def _next_without_call(situation: Situation) -> Next:
 
 
 def _next_workflow_event(situation: Situation, location: Location) -> str:
-    if situation.has_reason(*REASONS_AFTER_RESTORE):
+    phrase = situation.reason.phrase
+    if phrase in REASONS_AFTER_RESTORE:
         return "held after a restore, until an operator decides"
     if situation.transaction.questions():
         return "waits for `quorumlog tx answer`"
-    command = "accept" if situation.has_reason(DIFFERS, SENT_AGAIN) else "retry"
+    command = "accept" if phrase in (DIFFERS, SENT_AGAIN) else "retry"
     match location.waits_for:
         case "operator":
             other = "stop" if why_no_rollback(situation) else "rollback"
-            other = "release" if situation.has_reason(SENT_AGAIN) else other
+            other = "release" if phrase == SENT_AGAIN else other
             return f"waits for `quorumlog tx {command}` or `tx {other}`"
         case "turn":
             return "queued behind the concurrency or rate limit of its function"
@@ -330,7 +328,7 @@ def _advice_for_question(gid: str, question: Question) -> Advice:
 
 def _advice_for_calls(situation: Situation, blocking_call: CallKey | None) -> Advice:
     transaction, participant = situation.transaction, situation.participant
-    refusal = Refusal.parse(situation.attention)
+    refusal = situation.reason.refusal
     if refusal.is_conflict:
         return Advice("an operator: no retry can resolve the conflict")
     if refusal.is_id_reused:
@@ -355,7 +353,7 @@ def _repair_advice(address: str) -> Advice:
 
 def _advice_for_workflow(situation: Situation, location: Location, expected: str) -> Advice:
     owner = f"whoever runs the service {location.service}"
-    if situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON, DIFFERS, SENT_AGAIN):
+    if situation.reason.phrase:
         return Advice("an operator: see the reason for attention")
     if location.waits_for == "operator":
         return Advice("an operator, after checking what the service has done")
@@ -367,9 +365,9 @@ def _advice_for_workflow(situation: Situation, location: Location, expected: str
         return Advice(
             f"whoever sends the {expected}" if expected else "nobody: the service continues automatically"
         )
-    step = failing_step(situation.attention)
-    if step is None:
+    if (failing := situation.reason.failing_step) is None:
         return Advice(owner)
+    step = failing.name
     if address := address_of(step.replace("***@", "")):
         return _repair_advice(address)
     return Advice(

@@ -6,6 +6,7 @@ from contextlib import suppress
 from coordinator.api.explanations import Situation, why_no_rollback
 from coordinator.errors import Conflict
 from coordinator.models.message import CHECK_BACK
+from coordinator.reasons import Reason
 from coordinator.transaction import CallKey
 from coordinator.workflows.actions import failing_steps
 from coordinator.workflows.inspection import Inspection
@@ -44,5 +45,5 @@ def for_workflow(inspection: Inspection) -> Iterator[str]:
             yield "rerun"
     for name, lift in ("release", holds.release), ("accept", holds.accept):
         with suppress(Conflict):
-            lift(run, inspection.transaction.last_error, 0)
+            lift(run, Reason(inspection.transaction.last_error, run).phrase, 0)
             yield name

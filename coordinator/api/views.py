@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple
 
 from coordinator.api import explanations, offers
 from coordinator.api.explanations import Situation
-from coordinator.attention.causes import is_held
 from coordinator.coordinator import Coordinator, why_irreversible
 from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
 from coordinator.operations import repairs
 from coordinator.participants.reports import Participant
+from coordinator.reasons import Reason
 from coordinator.runtime import State
 from coordinator.scope import Scope
 from coordinator.storage.topics import Topic
@@ -157,6 +157,7 @@ def _situation(transaction: Transaction, context: Context) -> Situation:
     return Situation(
         transaction,
         context.attention(transaction),
+        context.reason(transaction),
         context.waits_for(transaction),
         context.location(transaction),
         explanations.obstacle(context.state()),
@@ -175,7 +176,9 @@ def _summary(situation: Situation, context: Context) -> Json:
         "status": transaction.status.value,
         "stage": str(context.stage(transaction)),
         "attention": situation.attention,
-        "is_held": is_held(transaction),
+        "is_held": situation.reason.is_held,
+        "is_blocked": bool(situation.attention) and not transaction.attention(),
+        "failing_step": failing_step(situation.reason),
         "waits_for": None if participant is None else _participant(participant),
         "runs_in": None if location is None else location._asdict(),
         "tags": list(transaction.tags),
@@ -190,6 +193,10 @@ def _summary(situation: Situation, context: Context) -> Json:
         "attempts": transaction.attempts,
         "next_attempt": rfc3339(context.unix_ms(transaction.due if has_due else 0)),
     }
+
+
+def failing_step(reason: Reason) -> Json | None:
+    return step._asdict() if (step := reason.failing_step) else None
 
 
 def _explanation(situation: Situation, awaited: Sequence[CallKey], expected: str = "") -> Json:
@@ -384,6 +391,7 @@ class ServiceView:
         self.state = coordinator.state
         self.location = coordinator.location
         self.stage = coordinator.stage
+        self.reason = coordinator.reason
 
     def waits_for(self, transaction: Transaction) -> Participant | None:
         participant = self._coordinator.waits_for(transaction)

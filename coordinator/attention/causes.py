@@ -9,25 +9,18 @@ Notices reach people who have no token, so a cause never includes a workflow's e
 contain any value.
 """
 
-import re
 from enum import StrEnum
 from typing import Final, NamedTuple
 
 from coordinator.models import MODELS
 from coordinator.participants.reports import Participant
 from coordinator.participants.target import route_of
+from coordinator.reasons import Reason
 from coordinator.storage.workflows import call_of
 from coordinator.transaction import CallKey, Transaction
-from quorumlog._protocol.holds import REASONS_AFTER_RESTORE, WENT_ON
-from quorumlog._protocol.redaction import redact
+from quorumlog._protocol.state import Run
 
 SUMMARY_CHARACTERS_MAX: Final = 200
-
-_FAILING_STEP: Final = re.compile(r"\S+, (?P<step>.+?): \d+ failures in a row, the last one: (?P<error>\w+)")
-"""How workers report a step that keeps failing."""
-_FIRST_CLAUSE: Final = re.compile(r"""(?:(?![.,]\s)[^:('"\[{\n])*""")
-"""Matches an exception class name, or our own message up to its first quoted value."""
-_NUMBER: Final = re.compile(r"\b\d[\d.]*")
 
 
 class Kind(StrEnum):
@@ -44,12 +37,15 @@ class Cause(NamedTuple):
     """Since when the participant has been failing, or else since when the transaction has been stuck."""
 
 
-def cause_of(transaction: Transaction, participant: Participant | None, now: int) -> Cause:
-    """Return the cause of a transaction that needs attention. `participant` is the one that it waits for, and
-    `now` a time of the coordinator's clock."""
+def cause_of(
+    transaction: Transaction, participant: Participant | None, now: int, run: Run | None = None
+) -> Cause:
+    """Return the cause of a transaction that needs attention. `participant` is the one that it waits for,
+    `now` a time of the coordinator's clock, and `run` the state of a workflow."""
     if transaction.last_error:
         name = workflow_failure(transaction) or _summary(transaction.redact(transaction.last_error))
-        return Cause(name, Kind.HOLD if is_held(transaction) else Kind.ERROR, transaction.updated_unix_ms)
+        is_held = Reason(transaction.last_error, run).is_held
+        return Cause(name, Kind.HOLD if is_held else Kind.ERROR, transaction.updated_unix_ms)
     if questions := transaction.questions():
         route = route_of(transaction.url(CallKey(questions[0].step, "compensate")))
         return Cause(f"{route} has found no record of its action", Kind.ERROR, _last_progress(transaction))
@@ -66,12 +62,6 @@ def _last_progress(transaction: Transaction) -> int:
     return max([transaction.created_unix_ms, *(call.ended_unix_ms for call in transaction.calls.values())])
 
 
-def is_held(transaction: Transaction) -> bool:
-    """Return whether a transaction is a workflow that needs attention because of a restore."""
-    reasons = (*REASONS_AFTER_RESTORE, WENT_ON) if transaction.model == "workflow" else ()
-    return any(reason in transaction.last_error for reason in reasons)
-
-
 def workflow_failure(transaction: Transaction) -> str | None:
     """Summarize a workflow's failure without revealing its values; None if it is not a failing workflow."""
     call = call_of(transaction)
@@ -80,18 +70,11 @@ def workflow_failure(transaction: Transaction) -> str | None:
     return f"workflow {call.function} of {call.service}: {_summary(transaction.last_error)}"
 
 
-def failing_step(report: str) -> str | None:
-    """Return the name or the URL of the step that a worker reports as failing; None if it reports none."""
-    failing = _FAILING_STEP.match(report)
-    return redact(failing["step"]) if failing else None
-
-
 def _summary(report: str) -> str:
     """Return the part of a report that is common to all workflows that fail the same way."""
-    if failing := _FAILING_STEP.match(report):
-        step = redact(failing["step"])
-        summary = f"{failing['error']} in {route_of(step.replace('***@', '')) or step}"
-    else:
-        clause = _FIRST_CLAUSE.match(report)
-        summary = _NUMBER.sub("N", clause[0].strip() if clause else "")
+    reason = Reason(report)
+    step = reason.failing_step
+    summary = (
+        f"{step.error} in {route_of(step.name.replace('***@', '')) or step.name}" if step else reason.gist
+    )
     return summary[:SUMMARY_CHARACTERS_MAX] or "an error"

@@ -14,6 +14,7 @@ from typing import Final
 
 from coordinator.execution import message_attempts, reused_ids
 from coordinator.models import Model
+from coordinator.reasons import Reason
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog._protocol.grpc_calls import method_of
@@ -182,7 +183,7 @@ def _describe_loss(transaction: Transaction, key: CallKey) -> str:
 def clear_conflict(transaction: Transaction, key: CallKey) -> None:
     """Clear the report of a conflict or lost branch if it concerns the completed call `key`. Other refused
     calls are retried immediately, so that they can report their own conflicts."""
-    if transaction.last_error.startswith(f"{key}: "):
+    if Reason(transaction.last_error).concerns(str(key)):
         transaction.last_error = ""
         for call in transaction.calls.values():
             if call.last_result is Result.REFUSED:

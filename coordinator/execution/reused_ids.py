@@ -9,6 +9,7 @@ The refusal and the flag are stored in one write. After a crash, the call is ret
 """
 
 from coordinator.models.message import CHECK_BACK
+from coordinator.reasons import Reason
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
 from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.redeliveries import LOOKED_UP_OPS
@@ -61,7 +62,7 @@ def add_reuse_warning(transaction: Transaction) -> None:
 
     The flag is cleared when the transaction finishes, but an initiator that retries later reads the reason.
     """
-    flag, reason = Refusal.parse(transaction.last_error), Refusal.parse(transaction.rollback_reason)
+    flag, reason = Reason(transaction.last_error).refusal, Refusal.parse(transaction.rollback_reason)
     if transaction.status is Status.ABORTING and flag.work_may_stand and not reason.work_may_stand:
         transaction.rollback_reason += f"; its {ID_REUSED}, and that work may stand"
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
 from coordinator.errors import Conflict, NotFound, check_question, duplicate_work
+from coordinator.reasons import Reason
 from coordinator.storage import failures, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Operator, Transaction
@@ -160,7 +161,8 @@ class Actions:
             nonlocal effect
             transaction = (await workflow.stored()).transaction
             before_unix_s = self._flows.list_before_unix_s(transaction, workflow.run)
-            decision, effect = lift(workflow.run, transaction.last_error, before_unix_s)
+            phrase = Reason(transaction.last_error, workflow.run).phrase
+            decision, effect = lift(workflow.run, phrase, before_unix_s)
             workflow.action = action
             return decision
 

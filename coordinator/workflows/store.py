@@ -275,7 +275,7 @@ class WorkflowStore:
         if operator and operator.if_stage:
             seen = Stage.parse(operator.if_stage)
             trouble = Trouble.ATTENTION if transaction.attention() else Trouble(0)
-            seen.check(workflow.gid, Stage.of(transaction, trouble))
+            seen.check(workflow.gid, Stage.of(transaction, trouble, workflow.run))
             seen.check_journal(workflow.gid, workflow.run, await workflow.journal())
         update_transaction(transaction, decision)
         transaction.updated_unix_ms = self._deps.unix_ms()

@@ -157,7 +157,7 @@ def test_show_says_for_whom_a_transaction_waits(run: Run, fake: FakeCoordinator)
     waiting = waiting_saga()
     fake.add(waiting)
     assert ok(run("show", "order-4712", at=fake)) == WAITING
-    waiting["attention"] = ""
+    waiting |= {"attention": "", "is_blocked": False}
     shown = ok(run("show", "order-4712", at=fake))
     assert "http://127.0.0.1:8082/ship, which has been failing for 7 min: HTTP 404: no such page\n" in shown
     waiting["waits_for"] = participant("http://127.0.0.1:8082/ship", waiting=40)
@@ -416,7 +416,7 @@ def test_an_action_by_filter_is_announced_and_leaves_out_those_that_would_refuse
 
 
 def test_a_filter_accepts_no_step_after_a_restore(run: Run, fake: FakeCoordinator, acted: list) -> None:
-    fake.add(transaction("a") | {"type": "workflow", "attention": f"{OTHER_STEP}: step 03, charge"})
+    fake.add(transaction("a") | {"type": "workflow", "attention": OTHER_STEP, "is_held": True})
     assert run("accept", "--status", "submitted", "--reason", "why", "--yes", at=fake).status == 0
     assert [gid for gid, *_ in acted] == ["b"]
     assert run("accept", "a", "--reason", "why", "--yes", at=fake).status == 0

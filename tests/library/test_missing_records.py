@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 import quorumlog
+from coordinator.reasons import Reason
 from quorumlog import Barrier, Refused, answer_call, create_table, outcomes
 from quorumlog._protocol.missing_records import Question, question_in
 from tests.library import web
@@ -175,5 +176,5 @@ def test_another_value_is_refused_before_any_call(databases, value):
 
 def test_a_reason_for_attention_names_its_question_before_the_colon():
     question = Question("02.01", "03-0123abcd")
-    assert Question.from_reason(question.reason.partition(":")[0]) == question
+    assert Reason(question.reason.partition(":")[0]).question == question
     assert "use 03 of this barrier" in question.reason

@@ -17,12 +17,12 @@ from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import patch
 
+from coordinator.reasons import Reason
 from coordinator.storage import keys
 from coordinator.testing.cluster import Disk
 from quorumlog._protocol import missing_records
 from quorumlog._protocol.holds import DIFFERS
 from quorumlog._protocol.machine import EXPIRIES_MAX
-from quorumlog._protocol.missing_records import Question
 from quorumlog.workflows.journal import connection
 from quorumlog.workflows.worker import suspension
 from quorumlog.workflows.worker.worker import Worker
@@ -127,7 +127,7 @@ class Simulation(logging.Handler):
         """An error was logged, also by asyncio for an exception that nobody has retrieved."""
         text = record.getMessage()
         is_held = "tx release" in text and self.counts["restore"]
-        is_held = is_held or (Question.from_reason(text) and self.counts["lose_commit"])
+        is_held = is_held or (Reason(text).question and self.counts["lose_commit"])
         if not (is_held or (getattr(PROCESS.get(), "may_halt", False) and "nondeterminism" in text)):
             lines = traceback.format_exception(record.exc_info[1]) if record.exc_info else []
             self.history.fail("error", "\n".join((text, "".join(lines))).strip())
@@ -227,7 +227,7 @@ class Simulation(logging.Handler):
             self.counts["held"] += 1
             self.history.held.discard(gid)
             await self.operate(f"/v1/transactions/{gid}/release?reason=checked")
-        elif (question := Question.from_reason(attention)) and self.counts["lose_commit"]:
+        elif (question := Reason(attention).question) and self.counts["lose_commit"]:
             await self._answer(gid, question)
         elif DIFFERS in attention and self.history.has_mistake:
             self.counts["mistakes"] += 1

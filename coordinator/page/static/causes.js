@@ -15,10 +15,10 @@ export function showCauses({ causes, more, is_complete: isComplete }, functions)
   fillList("attention", items, "Nothing needs attention.");
 }
 
-function causeItem({ cause, kind, count, since, summary, example, reason }) {
+function causeItem({ cause, kind, count, since, summary, example, reason, failing_step }) {
   const headline = link(count === 1 ? { tx: example } : { cause }, urgent(summary));
   const lasted = `, for ${duration(Math.max(now - Date.parse(since), 1000))}`;
-  const why = attentionReason({ attention: reason, runs_in: kind !== "participant" });
+  const why = attentionReason({ attention: reason, failing_step });
   const detail = make("div", { class: "minor brief", title: why }, count === 1 ? "" : "such as ", link({ tx: example }, example), `: ${why}`);
   const button = make("button", { type: "button", "data-cause": cause }, "Act on these");
   button.onclick = () => act(() => actOnAll(new URLSearchParams({ cause })));

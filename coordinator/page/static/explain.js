@@ -49,8 +49,9 @@ export function outcomeOf(name, answer) {
 export const commitWarning = ({ status, may_be_committed: mayBe }) => (status === "failed" && mayBe ? "some work may be committed" : "");
 
 /** Return why a transaction needs attention. A worker reports its count of failures once, and goes on retrying. */
-export function attentionReason({ attention, runs_in: runsIn }) {
-  return runsIn ? attention.replace(/: (\d+ failures in a row), the last one:/, ": at least $1, such as") : attention;
+export function attentionReason({ attention, failing_step: step }) {
+  if (!step) return attention;
+  return `${step.call}, ${step.name}: at least ${step.failures} failures in a row, such as ${step.error}${step.message && `: ${step.message}`}`;
 }
 
 /** Say for which participant a transaction waits, and why; "" if it waits for none. */

@@ -49,7 +49,7 @@ function details(transaction) {
     return minor(warning && urgent(`${warning}; `), `ended ${ago(finished)}`, reason && `: ${reason}`);
   }
   if (attention) {
-    const text = attention.startsWith(participant?.address) ? `waits for ${participant.address}` : attentionReason(transaction);
+    const text = transaction.is_blocked ? `waits for ${participant.address}` : attentionReason(transaction);
     return make("div", { class: "minor brief", title: attention }, text);
   }
   const parts = [explanation.failure, holdUp(transaction) || nextEvent(transaction), reason && `the reason of the rollback: ${reason}`];

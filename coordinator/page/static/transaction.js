@@ -37,7 +37,7 @@ export const transactionView = {
 function showSummary(transaction, story) {
   const { attention, rollback_reason: reason, type, created, finished, tags, runs_in: runsIn, explanation } = transaction;
   const { locks = [], blocked_by: ahead = [], blocks = [] } = runsIn ?? {};
-  const holdUp = attention.includes(transaction.waits_for?.address) ? "" : explain.holdUp(transaction);
+  const holdUp = transaction.is_blocked ? "" : explain.holdUp(transaction);
   const waits = story && describeWaits(story);
   const tagLinks = tags.filter((tag) => tag !== story?.function).map((tag) => link({ tag }, tag));
   const isOver = explain.isOver(transaction);

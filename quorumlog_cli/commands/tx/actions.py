@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Final
 
-from quorumlog._protocol.holds import OTHER_END, OTHER_STEP
 from quorumlog_cli.commands.tx.interventions import Intervention, InterventionRun, run_concurrently
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.format import short
@@ -31,7 +30,7 @@ def _warning(workflow: Json) -> Iterator[str]:
 def _reject_if_restored(workflow: Json) -> Json:
     """Reject a workflow that is held after a restore. Accepting it could repeat its work, so a filter
     that is meant for workflows halted by a code change must not select it by accident."""
-    if not (workflow["attention"] or "").startswith((OTHER_STEP, OTHER_END)):
+    if not workflow["is_held"] or "refusal" in workflow:
         return workflow
     return {**workflow, "refusal": "it could repeat or undo work from before a restore. Accept it by its id"}
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from coordinator.reasons import Reason
 from quorumlog import Coordinator, Message, Refused, Run, Saga, Tcc, Workflows, sign_call
-from quorumlog._protocol.missing_records import Question
 from quorumlog._protocol.signing import SECRET_VARIABLE
 from tests.compatibility.upgrades.shop import Shop
 from tests.support.cluster.cluster import wait_until
@@ -86,7 +86,7 @@ class Till(Shop):
 
         async def is_answered() -> bool:
             async with aiohttp.request("GET", url) as response:
-                question = Question.from_reason((await response.json())["attention"])
+                question = Reason((await response.json())["attention"]).question
             if question is None:
                 return False
             assert self.effects(gid) == []

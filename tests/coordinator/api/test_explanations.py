@@ -2,10 +2,12 @@
 
 import pytest
 
+from coordinator.reasons import Reason
 from coordinator.storage.workflows import RunState
 from coordinator.transaction import Branch, Call, CallKey, CallStatus, Result, Status, Transaction
 from coordinator.workflows.responses import Location
 from quorumlog._protocol import holds
+from quorumlog._protocol.state import Run
 from tests.support.coordinator.idle import FAILING, pause, store, submitted
 
 SHOP = Location("shop", "7-ab")
@@ -179,6 +181,7 @@ FAILS = "02/action, {}: 6 failures in a row, the last one: OSError"
 )
 async def test_workflows(show, coordinator, where, attention, follows, advice) -> None:
     coordinator.location, coordinator.attention = lambda _: where, lambda _: attention
+    coordinator.reason = lambda _: Reason(attention, Run("order", is_flagged="Before that" in attention))
     told = (await show(saga({})))["explanation"]
     assert follows in told["next"] and advice in told["who_acts"] + told["what_to_do"]
     assert not (advice == "see the reason" and told["what_to_do"])

@@ -139,6 +139,7 @@ def waiting_saga(gid: str = "order-4712") -> dict[str, Any]:
     url = "http://127.0.0.1:8082/ship"
     return transaction(
         gid,
+        is_blocked=True,
         attention=f"{url} has been failing for 7 minutes: HTTP 404: no such page",
         waits_for=participant(url, **FAILING),
         explanation=explanation(

@@ -214,8 +214,13 @@ def flag(run: Run, reason: str, attention: str) -> Decision:
     if run.is_flagged == bool(reason):
         return Decision(run)
     if not reason:
-        return Decision(run._replace(is_flagged=False), attention=attention.partition(_SEPARATOR)[2])
+        return Decision(run._replace(is_flagged=False), attention=worker_reason(run, attention))
     return Decision(run._replace(is_flagged=True), attention=reason + (attention and _SEPARATOR + attention))
+
+
+def worker_reason(run: Run, attention: str) -> str:
+    """Return an attention reason without the part that `flag` has added."""
+    return attention.partition(_SEPARATOR)[2] if run.is_flagged else attention
 
 
 # --- the owner's requests -----------------------------------------------------------------------------------

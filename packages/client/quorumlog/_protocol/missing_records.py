@@ -24,9 +24,7 @@ ENTRY_TYPE: Final = "answer"
 """The type of the `retry` entry that has an answer in a workflow's journal. Its `id` is the step's, its
 `name` the question's, and its `data` the answer."""
 
-_ID: Final = r"\(question ([0-9a-z-]{1,32})\)"
-_REFUSAL: Final = re.compile(rf"unrecorded action {_ID}")
-_REASON: Final = re.compile(rf"(\S+)/compensate has found no record of its action {_ID}")
+_REFUSAL: Final = re.compile(r"unrecorded action \(question ([0-9a-z-]{1,32})\)")
 
 
 class Question(NamedTuple):
@@ -35,12 +33,6 @@ class Question(NamedTuple):
     step: str
     """The id of the saga's branch, or of the workflow's step."""
     id: str
-
-    @classmethod
-    def from_reason(cls, attention: str) -> Question | None:
-        """Return the question that a reason for attention states, if any."""
-        found = _REASON.search(attention)
-        return cls(found[1], found[2]) if found else None
 
     @property
     def reason(self) -> str:
