@@ -69,7 +69,10 @@ class NodeCollector(Collector):
         node = self._node
         names = {node_id: f"{node_id:x}" for node_id in node.members}
         is_leader = node.status().leader == node.node_id
-        return [*node_metrics(node), *policy_metrics(node.ack_stats, names, is_leader=is_leader)]
+        serving = gauge(
+            "quorumlog_serving", "Whether this member runs, with a usable state.", node.is_serving
+        )
+        return [serving, *node_metrics(node), *policy_metrics(node.ack_stats, names, is_leader=is_leader)]
 
 
 def node_metrics(node: Node) -> Iterator[Metric]:

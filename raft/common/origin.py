@@ -20,10 +20,16 @@ SEQUENCE_MAX: Final = (1 << VERSION_SHIFT) - 1
 VERSION_MAX: Final = (1 << 64 - VERSION_SHIFT) - 1
 
 SWITCH: Final = ORIGIN.pack(0, VERSION_MAX << VERSION_SHIFT)
-"""The data of a marker entry. From this entry on, a JsonMachine rolls back refused commands
-(replicas/switch.py). Release 0.12.0 reads the marker as a command whose version is too high, and
-stops. The marker is never passed to a state machine.
+"""The data of a marker entry. From this entry on, a ready-made state machine has one more rule
+(replicas/switch.py). The marker is never passed to a state machine.
 """
+
+ROLLBACK_LEVEL: Final = 1
+"""From SWITCH on, a JsonMachine rolls back refused commands."""
+ROW_LIMIT_LEVEL: Final = 2
+"""From SWITCH on, a RowMachine refuses a command that touches too many rows."""
+SWITCH_LEVEL: Final = ROW_LIMIT_LEVEL
+"""This release knows the rules up to this level."""
 
 
 def version_of(data: bytes) -> int:

@@ -232,6 +232,13 @@ class ResultNotKept(RaftError):
     applied = "yes"
 
 
+class ProposalIdReused(RaftError):
+    """A proposal id was repeated with another command. The first command has taken effect, and this one was
+    not run. Only the caller knows whether both stand for the same request."""
+
+    applied = "unknown"
+
+
 class JoinTimeout(RaftError):
     """A new member did not finish joining in time. Repeat the call to resume."""
 

@@ -23,7 +23,8 @@ from raft.storage.errors import FormatTooNew, os_reason
 logger = logging.getLogger(__name__)
 
 BACKUPS_MAX: Final = 10
-"""The number of backups kept of each kind. It is limited because a faulty program may diverge repeatedly."""
+"""The number of diverged states that are kept. It is limited because a faulty program may diverge
+repeatedly."""
 
 PLAIN_FORMAT: Final = 1
 TAGGED_FORMAT: Final = 2
@@ -134,9 +135,7 @@ class ImageFiles(Files):
             self._disk.rename(f"{self.image_path}.diverged", path)
             self._disk.sync_directory(self.path)
             logger.warning("backed up the %s state at index %d to %s", kind, image.applied_index, path)
-        for oldest in self.backups(kind)[:-BACKUPS_MAX]:
-            logger.warning("removing the oldest state backup, %s", oldest)
-            self._disk.unlink(oldest)
+        self.remove_backups(kind, keep=BACKUPS_MAX)
 
 
 class ImageSource:
@@ -167,6 +166,7 @@ class ImageSink:
         self._check = check
         self._data = bytearray()
         self.discard()
+        files.remove_backups("replaced")
 
     def write(self, data: bytes) -> None:
         self._data += data

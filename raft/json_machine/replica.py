@@ -14,6 +14,7 @@ from contextlib import suppress
 from threading import Lock
 from typing import Any, Final
 
+from raft.common.origin import ROLLBACK_LEVEL
 from raft.core.errors import Refused
 from raft.core.types import LogIndex
 from raft.json_machine.defaultdicts import Defaultdicts
@@ -48,6 +49,8 @@ commands."""
 
 class JsonReplica[S](Replica[ImageFiles]):
     """One member's state, with its checkpoint and the commands applied since."""
+
+    switch_level = ROLLBACK_LEVEL
 
     def __init__(
         self,
@@ -111,6 +114,10 @@ class JsonReplica[S](Replica[ImageFiles]):
 
     def _must_pause(self) -> bool:
         return self._rolled_back_bytes > max(0, ROLLBACK_BYTES_MAX - self.image_bytes)
+
+    @property
+    def _keeps_refusals(self) -> bool:
+        return self.follows_log and not self.is_switched
 
     def _run(self, command: object) -> object:
         return self._function(self.state, command)

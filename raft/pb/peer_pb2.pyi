@@ -310,7 +310,7 @@ class StateRequest(_message.Message):
     def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class StateReport(_message.Message):
-    __slots__ = ("applied_index", "digest_index", "digest", "next_digest_index", "vote", "has_state", "suspect_index", "version", "is_outdated", "is_copy", "matched", "knows_switch", "is_trusted", "is_idle")
+    __slots__ = ("applied_index", "digest_index", "digest", "next_digest_index", "vote", "has_state", "suspect_index", "version", "is_outdated", "is_copy", "matched", "switch_level", "is_trusted", "is_idle")
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     DIGEST_INDEX_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
@@ -322,7 +322,7 @@ class StateReport(_message.Message):
     IS_OUTDATED_FIELD_NUMBER: _ClassVar[int]
     IS_COPY_FIELD_NUMBER: _ClassVar[int]
     MATCHED_FIELD_NUMBER: _ClassVar[int]
-    KNOWS_SWITCH_FIELD_NUMBER: _ClassVar[int]
+    SWITCH_LEVEL_FIELD_NUMBER: _ClassVar[int]
     IS_TRUSTED_FIELD_NUMBER: _ClassVar[int]
     IS_IDLE_FIELD_NUMBER: _ClassVar[int]
     applied_index: int
@@ -336,10 +336,10 @@ class StateReport(_message.Message):
     is_outdated: bool
     is_copy: bool
     matched: _containers.RepeatedScalarFieldContainer[int]
-    knows_switch: bool
+    switch_level: int
     is_trusted: bool
     is_idle: bool
-    def __init__(self, applied_index: _Optional[int] = ..., digest_index: _Optional[int] = ..., digest: _Optional[str] = ..., next_digest_index: _Optional[int] = ..., vote: _Optional[_Iterable[int]] = ..., has_state: _Optional[bool] = ..., suspect_index: _Optional[int] = ..., version: _Optional[int] = ..., is_outdated: _Optional[bool] = ..., is_copy: _Optional[bool] = ..., matched: _Optional[_Iterable[int]] = ..., knows_switch: _Optional[bool] = ..., is_trusted: _Optional[bool] = ..., is_idle: _Optional[bool] = ...) -> None: ...
+    def __init__(self, applied_index: _Optional[int] = ..., digest_index: _Optional[int] = ..., digest: _Optional[str] = ..., next_digest_index: _Optional[int] = ..., vote: _Optional[_Iterable[int]] = ..., has_state: _Optional[bool] = ..., suspect_index: _Optional[int] = ..., version: _Optional[int] = ..., is_outdated: _Optional[bool] = ..., is_copy: _Optional[bool] = ..., matched: _Optional[_Iterable[int]] = ..., switch_level: _Optional[int] = ..., is_trusted: _Optional[bool] = ..., is_idle: _Optional[bool] = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ("reason",)

@@ -32,6 +32,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+from raft.common.origin import SWITCH_LEVEL
 from raft.core.errors import StateDisputed, StateDiverged, Stopping, TransferFailed, UpgradeRequired
 from raft.core.messages import Message, StateReport, StateRequest
 from raft.core.placement import LeaderReason
@@ -215,7 +216,9 @@ class Comparison(StateCheck):
             self._check_suspect_timeout()
             self._break_deadlock()
             self._save_history(retries=is_periodic)
-        if self._core.role is Role.LEADER and not is_lost:
+        # A follower lacks the switch if it has run an older release since, or got its state from one.
+        is_current = is_periodic and replica.applied_index == self._core.commit_index
+        if (self._core.role is Role.LEADER or is_current) and not is_lost:
             self._propose_switch()
         self._count_votes()
         self._update_refusal()
@@ -242,7 +245,7 @@ class Comparison(StateCheck):
         before = self._peers.get(report.sender)
         self._peers[report.sender] = Peer(report, vote, self._ticks)
         self._versions.record(report.sender, report.version)
-        self._switch.record(report.sender, report.knows_switch)
+        self._switch.record(report.sender, report.switch_level >= self._replica.switch_level)
         was_copy = before is not None and before.report.is_copy and before.has_state
         if report.is_copy and report.has_state and not was_copy:
             # Compare soon: a state from a snapshot is no evidence until its digest has been compared.
@@ -328,7 +331,7 @@ class Comparison(StateCheck):
             is_outdated=self._needed_version > 0,
             is_copy=replica.history.is_copy,
             matched=tuple(sorted(replica.history.matched)),
-            knows_switch=True,
+            switch_level=SWITCH_LEVEL,
             is_trusted=self._is_trusted,
             is_idle=self._ticks >= self._idle_ticks,
         )

@@ -7,7 +7,7 @@
     digests.json      whether the state is a copy, and who disputes it (digest_history.py)
     trusted           created by an operator: the state is served and sent despite a dispute
     diverged-*        backups of states that had diverged, taken before they were replaced
-    replaced-*        backups of states that were too far behind to be compared
+    replaced-*        the last state that was too far behind to be compared, until the next snapshot begins
 
 The small JSON files are replaced atomically. Installing a snapshot backs up the old state, removes
 digests.json, replaces the state, and then removes rebuild.json. After a crash between these steps, the member
@@ -22,6 +22,7 @@ removed before it, so a crash never leaves the marker without rebuild.json.
 
 import logging
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import ClassVar, Final, Literal, NamedTuple
@@ -56,6 +57,11 @@ class Rebuild(NamedTuple):
     """The applied index of the diverged state; 0 at a new member, which has no state."""
 
 
+def copy_state(source: str, target: str) -> None:
+    """Copy a stopped member's state directory, without backups and incoming snapshots. Raises OSError."""
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns("diverged-*", "replaced-*", "*.incoming"))
+
+
 class Files:
     """Reads and writes the files that accompany the state. All methods block."""
 
@@ -86,6 +92,12 @@ class Files:
         """Return the paths of the backups of one kind, oldest first. Raises OSError."""
         names = [name for name in self._disk.listdir(self.path) if name.startswith(f"{kind}-")]
         return sorted((f"{self.path}/{name}" for name in names), key=lambda path: os.stat(path).st_mtime_ns)
+
+    def remove_backups(self, kind: BackupKind, *, keep: int = 0) -> None:
+        """Remove the backups of one kind, except the latest `keep`. Raises OSError."""
+        for path in self.backups(kind)[: -keep or None] if self.path else ():
+            logger.warning("removing the oldest state backup, %s", path)
+            (shutil.rmtree if os.path.isdir(path) else self._disk.unlink)(path)
 
     def read_vote(self, saved_outcomes: Outcomes) -> tuple[Vote, bool]:
         """Return the saved vote, and whether it is complete (`VoteFiles.read`). If an operator has chosen to

@@ -33,7 +33,9 @@ class LogReaders:
         is_overdue = ticks - self._progress_ticks > self._wait_ticks and self._replica.rebuild is None
         self._committed.limit_to(applied_index if is_overdue else confirmed_index)
 
-    def _describe(self, logged: Command) -> CommittedCommand:
+    def _describe(self, logged: Command) -> CommittedCommand | None:
+        if self._replica.is_repetition(logged):
+            return None
         command = logged._replace(data=self._replica.body_of(logged.data))
         if command.index > self._confirmed_index:
             return CommittedCommand.of(command, None, "the voters have not decided yet. Read it again later")

@@ -8,6 +8,7 @@ from typing import Any
 from raft.common.origin import VERSION_MAX
 from raft.core.types import LogIndex
 from raft.replicas.comparison import Comparison
+from raft.replicas.files import copy_state
 from raft.replicas.replica import Replica
 from raft.runtime.applier import StateMachineError
 from raft.runtime.components import Components
@@ -46,6 +47,9 @@ class ReadyMadeMachine[R: Replica[Any]](CheckedMachine):
     @abstractmethod
     def digest(self) -> str: ...
 
+    @abstractmethod
+    def use_directory(self, path: str) -> None: ...
+
     def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
         results = list(self._replica.apply_some(commands, applied_index))
         while len(results) < len(commands):
@@ -56,7 +60,9 @@ class ReadyMadeMachine[R: Replica[Any]](CheckedMachine):
         return self._replica.flush_wanted()
 
     def flush(self) -> LogIndex:
-        return self._replica.flush()
+        index = self._replica.flush()
+        self._replica.flushed_index = max(self._replica.flushed_index, index)
+        return index
 
     def _check_sendable(self) -> None:
         if not self._replica.agrees_with_vote(self._replica.outcomes):
@@ -72,6 +78,13 @@ class ReadyMadeMachine[R: Replica[Any]](CheckedMachine):
 
     def apply_switch(self) -> None:
         self._replica.is_switched = True
+
+    def use_copy_of(self, source: str, path: str) -> None:
+        copy_state(source, path)
+        self.use_directory(path)
+
+    def begin_history(self, index: LogIndex) -> None:
+        self._replica.begin_history(index)
 
     def discard_initial_state(self, *, is_new: bool = True) -> None:
         self._replica.discard_initial_state(is_new=is_new)

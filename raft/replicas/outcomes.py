@@ -72,6 +72,10 @@ class Outcomes:
     def failure_count(self, end_index: LogIndex) -> int:
         return self.unlisted_count + bisect_right(self.failures, end_index)
 
+    def failures_after(self, index: LogIndex) -> int:
+        """Return the number of listed failures after `index`."""
+        return len(self.failures) - bisect_right(self.failures, index)
+
     def _failures_between(self, after: LogIndex, end_index: LogIndex) -> Sequence[LogIndex]:
         start, end = bisect_right(self.failures, after), bisect_right(self.failures, end_index)
         return self.failures if end - start == len(self.failures) else self.failures[start:end]

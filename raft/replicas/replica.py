@@ -8,15 +8,15 @@ resolves the mismatch.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from raft.core.errors import Refused, StorageError, UpgradeRequired
 from raft.core.types import LogIndex
 from raft.replicas.digest_history import DigestHistory
 from raft.replicas.files import BackupKind, Files, Rebuild
-from raft.replicas.outcomes import Outcomes
+from raft.replicas.outcomes import LISTED_FAILURES_MAX, Outcomes
 from raft.replicas.votes import Vote
-from raft.runtime.applier import StateMachineError
+from raft.runtime.applier import SLICE_ENTRIES_MAX, StateMachineError
 from raft.runtime.json_commands import decode_command
 from raft.runtime.state_machine import Command, VersionedCommand
 from raft.storage.errors import os_reason
@@ -25,6 +25,10 @@ type Steps[T] = Generator[None, None, T]
 """Work that yields where the event loop may run."""
 
 NEW_MEMBER: Final = Rebuild("this member is new")
+
+UNSAVED_FAILURES_MAX: Final = LISTED_FAILURES_MAX - 2 * SLICE_ENTRIES_MAX
+"""A replay can enforce only the failures that the vote lists. So commands wait for a flush before there are
+more since the saved state, and the flush begins at three quarters of that."""
 
 
 class Replica[F: Files](ABC):
@@ -35,6 +39,8 @@ class Replica[F: Files](ABC):
     """Set while the state must be replaced by another member's."""
     is_switched: bool
     """Whether the SWITCH entry has been applied (switch.py)."""
+    switch_level: ClassVar[int]
+    """What all members must support before that entry is proposed."""
     save_error: str | None = None
     """Why the state cannot be saved, although the member keeps serving."""
 
@@ -53,7 +59,7 @@ class Replica[F: Files](ABC):
         self.unrecorded_index: LogIndex = 0
         """If the vote is incomplete, commands up to this index may have been applied but not recorded."""
         self.follows_log = False
-        """Whether commands come from a log. If so, refusals are rolled back only after SWITCH (switch.py)."""
+        """Whether commands come from a log. If so, some rules hold only after SWITCH (switch.py)."""
 
     def load(self, files: F) -> None:
         """Load the state, the vote and the markers from a directory. Raises StorageError, UpgradeRequired."""
@@ -83,6 +89,8 @@ class Replica[F: Files](ABC):
     def _start_from(self, outcomes: Outcomes, state_version: int) -> None:
         """Record that another state has taken the place of the current one."""
         self.outcomes = outcomes
+        self.flushed_index = outcomes.last_index
+        """The index of the saved state, from which a restart would replay the log."""
         self._failures: list[LogIndex] = []
         """The failed commands of the batch that is being applied, not yet in `outcomes`."""
         self.state_version = state_version
@@ -112,6 +120,10 @@ class Replica[F: Files](ABC):
         except ValueError:
             return True  # at every member, so it is not part of the vote
         return self._has_failed(command.index)
+
+    def is_repetition(self, command: Command) -> bool:
+        """Whether an applied command has only repeated a proposal id."""
+        return False
 
     def _has_failed(self, index: LogIndex) -> bool | None:
         return self.outcomes.has_failed(index) if self.outcomes.covers(index) else None
@@ -187,7 +199,9 @@ class Replica[F: Files](ABC):
         except Exception as error:
             return self._fail(command.index, error)
         if isinstance(result, Exception):
-            if self.is_switched or not self.follows_log:
+            if isinstance(result, MemoryError):
+                raise result
+            if not self._keeps_refusals:
                 return self._fail(command.index, result)
             self._failures.append(command.index)
         elif must_fail:
@@ -195,9 +209,16 @@ class Replica[F: Files](ABC):
             return self._fail(command.index, Refused(message))
         return self._keep(command, result)
 
+    @property
+    def _keeps_refusals(self) -> bool:
+        """Whether the changes of a refused command stay."""
+        return False
+
     def _is_newer(self, command: object, version: int) -> bool:
         try:
             return self._command_version is not None and self._command_version(command) > version
+        except MemoryError:
+            raise
         except Exception:
             return False  # a malformed command, which is left for `apply` to reject
 
@@ -232,7 +253,10 @@ class Replica[F: Files](ABC):
 
     def is_flush_behind(self) -> bool:
         """Whether commands must wait for the flush in progress."""
-        return False
+        return self.outcomes.failures_after(self.flushed_index) >= UNSAVED_FAILURES_MAX
+
+    def _has_many_failures(self, *, after: LogIndex) -> bool:
+        return self.outcomes.failures_after(after) >= UNSAVED_FAILURES_MAX * 3 // 4
 
     def check_storage(self) -> None:  # noqa: B027 - a state in memory has no faults
         """Raise StorageError if the state could not be read or written."""
@@ -242,6 +266,11 @@ class Replica[F: Files](ABC):
             raise StateMachineError("the state corresponds to no log index: a command was interrupted")
 
     # Replacing the state
+
+    def begin_history(self, index: LogIndex) -> None:
+        """Make this the state of a new cluster, whose log begins after `index`."""
+        self.is_switched = True
+        self.apply_some([], index)
 
     def discard(self, rebuild: Rebuild) -> None:
         """Durably record that the state must come from another member. Raises StorageError."""

@@ -1,13 +1,12 @@
-"""Proposes the SWITCH entry, a feature gate after which refused commands are rolled back (ADR 0041).
-It concerns only a JsonMachine: a RowMachine always rolls them back.
+"""Proposes the SWITCH entry, a feature gate for a rule that older releases lack (ADR 0041).
 
-Before the SWITCH entry, changes made by a refused command are kept. This lets stored logs replay as before,
-and keeps the cluster consistent with members of 0.12.0, which never rolled back a refusal. The
-entry is proposed before the next command once all members report that they support it. Learners that have
+Before that entry, a JsonMachine keeps the changes of a refused command, and a RowMachine lets a command touch
+any number of rows. So stored logs replay as before, and old and new members agree during an upgrade. The
+entry is proposed before the next command once all members report that they know the rule. Learners that have
 never run are not waited for.
 
-A member that joins later without support for the entry cannot diverge: it stops at the entry, and rejects
-later images.
+If an older release runs later, it cannot diverge unnoticed. One without rollbacks stops at the entry, and
+rejects later images. One without the limit casts another vote on a command that exceeds it.
 """
 
 from contextlib import suppress

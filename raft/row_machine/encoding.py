@@ -14,30 +14,30 @@ import orjson
 
 from raft.replicas.encoding import TAGGED_DEPTH_MAX, dump, tag, untag
 
-_EXACT: Final = " "
-_TAGGED: Final = "#"
+_EXACT: Final = b" "
+_TAGGED: Final = b"#"
 _SIMPLE: Final = frozenset({str, int, bool, type(None)})
 
 
-def encode_row(value: object) -> tuple[str, Set[int]]:
+def encode_row(value: object) -> tuple[bytes, Set[int]]:
     """Return the text of a value, and the ids of its mutable containers. Raises UnsupportedState."""
     ids: set[int] = set()
     form = _form_of(value, ids, TAGGED_DEPTH_MAX)
     if not form:
         try:
-            return orjson.dumps(value).decode(), ids
+            return memoryview(orjson.dumps(value)).tobytes(), ids  # orjson's own object keeps 4 KiB
         except TypeError:
             form = _EXACT  # an integer of over 64 bits, or a lone surrogate
     if form == _EXACT:
         try:
-            return _EXACT + dump(value).decode(), ids
+            return _EXACT + dump(value), ids
         except ValueError:
             pass  # an integer of thousands of digits
     numbers: dict[int, int] = {}
-    return _TAGGED + dump(tag(value, numbers, 0, None)).decode(), numbers.keys()
+    return _TAGGED + dump(tag(value, numbers, 0, None)), numbers.keys()
 
 
-def _form_of(value: Any, ids: set[int], depth_max: int) -> str:
+def _form_of(value: Any, ids: set[int], depth_max: int) -> bytes:
     """Return the first character that a value's text needs. Adds the ids of its dicts and lists to `ids`."""
     kind = type(value)
     if kind is dict:
@@ -45,11 +45,11 @@ def _form_of(value: Any, ids: set[int], depth_max: int) -> str:
             if type(key) is not str:
                 return _TAGGED
     elif kind is not list:
-        return "" if kind in _SIMPLE else _EXACT if kind is float else _TAGGED
+        return b"" if kind in _SIMPLE else _EXACT if kind is float else _TAGGED
     if id(value) in ids or not depth_max:
         return _TAGGED
     ids.add(id(value))
-    form = ""
+    form = b""
     for member in value.values() if kind is dict else value:
         if type(member) not in _SIMPLE:
             form = _form_of(member, ids, depth_max - 1) or form
@@ -58,7 +58,12 @@ def _form_of(value: Any, ids: set[int], depth_max: int) -> str:
     return form
 
 
-def decode_row(text: str) -> Any:
-    if text[0] == _TAGGED:
-        return untag(json.loads(text[1:]), [])
-    return json.loads(text) if text[0] == _EXACT else orjson.loads(text)
+def decode_row(text: bytes) -> Any:
+    """Invert `encode_row`. Raises MemoryError."""
+    if text.startswith((_EXACT, _TAGGED)):
+        value = json.loads(text[1:].decode())
+        return untag(value, []) if text.startswith(_TAGGED) else value
+    try:
+        return orjson.loads(text)
+    except orjson.JSONDecodeError as error:  # the text is valid: this is how orjson reports a lack of memory
+        raise MemoryError from error

@@ -18,7 +18,7 @@ from raft.replicas.files import ROWS_NAME, BackupKind, Files
 logger = logging.getLogger(__name__)
 
 BACKUPS_MAX: Final = 2
-"""The number of backups kept of each kind. Each is as large as the state."""
+"""The number of diverged states that are kept. Each is as large as the state."""
 
 
 class RowFiles(Files):
@@ -45,6 +45,7 @@ class RowFiles(Files):
 
     def prepare_incoming(self) -> None:
         self.remove_incoming()
+        self.remove_backups("replaced")
         self._disk.make_directory(self.incoming_path)
 
     def remove_incoming(self) -> None:
@@ -64,9 +65,7 @@ class RowFiles(Files):
             self._remove_tree(backup)
         else:
             logger.warning("the %s state was moved to %s", kind, backup)
-        for oldest in self.backups(kind)[:-BACKUPS_MAX]:
-            logger.warning("removing the oldest state backup, %s", oldest)
-            self._remove_tree(oldest)
+        self.remove_backups(kind, keep=BACKUPS_MAX)
 
     def _rename(self, source: str, target: str) -> None:
         self._disk.rename(source, target)

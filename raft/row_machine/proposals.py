@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from raft.common.proposal_ids import issued_index
-from raft.core.errors import OutcomeUnknown, Refused, ResultNotKept
+from raft.core.errors import OutcomeUnknown, ProposalIdReused, Refused, ResultNotKept
 from raft.core.types import LogIndex
 from raft.replicas.encoding import UnsupportedState
 from raft.replicas.held_results import Repetition
@@ -22,31 +22,62 @@ from raft.row_machine.encoding import decode_row, encode_row
 
 IDS_MAX: Final = 100_000
 RESULT_BYTES_MAX: Final = 16 * 1024
+REPETITIONS_MAX: Final = 1_000_000
+"""Readers of the log are spared at least this many of the latest repetitions."""
 
-_SUCCEEDED: Final = "+"
-_FAILED: Final = "-"
+_SUCCEEDED: Final = b"+"
+_FAILED: Final = b"-"
+_REPETITION: Final = "repetition/"
+"""In the table of results, this precedes the index of a repetition. It sorts after all ids."""
 
 
 def find_repetition(
-    database: Database, proposal_id: str, command: bytes, index: LogIndex
+    database: Database, proposal_id: str, command: bytes, index: LogIndex, recovered_index: LogIndex
 ) -> Repetition | None:
-    """Return what to tell the caller of the proposal at `index` instead of applying it. None if it is new."""
+    """Return what to tell the caller of the proposal at `index` instead of applying it. None if it is new.
+    `recovered_index` is where this cluster has taken over the state of another one, or 0."""
     proposals = database.proposals
-    if (row := proposals.get(proposal_id)) is not None:
-        if row.text[1:] != _hash(command):
-            return Repetition(Refused("this proposal_id was used for another command. Get a new one"))
-        result = database.results.get(proposal_id)
-        decode = _decode_error if row.text[0] == _FAILED else _decode_result
-        return Repetition(decode(None if result is None else result.text))
-    if issued_index(proposal_id) >= index:
+    if (text := proposals.get(proposal_id)) is not None:
+        has_failed = text.startswith(_FAILED)
+        if text[1:] != _hash(command):
+            return Repetition(_reuse_error(has_failed=has_failed))
+        decode = _decode_error if has_failed else _decode_result
+        return Repetition(decode(database.results.get(proposal_id)))
+    if not recovered_index <= issued_index(proposal_id) < index:
+        if recovered_index:
+            return _unknown("is from before this cluster was recovered")
         return Repetition(Refused("this proposal_id was not issued by this cluster"))
     if proposals.count >= IDS_MAX and proposal_id < next(proposals.keys()):
-        message = (
-            f"this proposal_id has expired, since {IDS_MAX:,} newer ones were used. The command was not "
-            "applied now, and it is unknown whether it was applied before"
-        )
-        return Repetition(OutcomeUnknown(message))
+        return _unknown(f"has expired, since {IDS_MAX:,} newer ones were used")
     return None
+
+
+def _reuse_error(*, has_failed: bool) -> Exception:
+    if has_failed:
+        return Refused(
+            "this proposal_id was used for another command, which failed. Neither has taken effect"
+        )
+    return ProposalIdReused(
+        "this proposal_id was used for another command, which has taken effect. This one was not run. If "
+        "both stand for one request, that is done. To get its result, repeat the first command unchanged"
+    )
+
+
+def _unknown(reason: str) -> Repetition:
+    outcome = "The command was not applied now, and it is unknown whether it was applied before"
+    return Repetition(OutcomeUnknown(f"this proposal_id {reason}. {outcome}"))
+
+
+def record_repetition(database: Database, index: LogIndex) -> None:
+    """Record that the proposal at `index` was not passed to `apply`, and forget the oldest such record."""
+    results = database.results
+    results.put(f"{_REPETITION}{index:016x}", b"1")
+    if results.count > IDS_MAX + REPETITIONS_MAX and (oldest := results.key_from(_REPETITION)):
+        results.put(oldest, None)
+
+
+def is_repetition(database: Database, index: LogIndex) -> bool:
+    return database.results.get(f"{_REPETITION}{index:016x}") is not None
 
 
 def remember(database: Database, proposal_id: str, command: bytes, result: object) -> None:
@@ -61,19 +92,19 @@ def remember(database: Database, proposal_id: str, command: bytes, result: objec
         database.results.put(oldest, None)
 
 
-def _hash(command: bytes) -> str:
-    return sha256(command).hexdigest()[:32]
+def _hash(command: bytes) -> bytes:
+    return sha256(command).hexdigest()[:32].encode()
 
 
-def _encode(value: object) -> str | None:
+def _encode(value: object) -> bytes | None:
     with suppress(UnsupportedState):
         text, _ = encode_row(value)
-        if len(text.encode()) <= RESULT_BYTES_MAX:
+        if len(text) <= RESULT_BYTES_MAX:
             return text
     return None
 
 
-def _decode_result(text: str | None) -> object:
+def _decode_result(text: bytes | None) -> object:
     if text is None:
         return ResultNotKept(
             "the command was applied at an earlier attempt. Its result was not kept, since it is not plain "
@@ -82,12 +113,12 @@ def _decode_result(text: str | None) -> object:
     return decode_row(text)
 
 
-def _encode_error(error: Exception) -> str | None:
+def _encode_error(error: Exception) -> bytes | None:
     names = [type(error).__module__, type(error).__qualname__]
     return _encode([*names, error.args, vars(error)]) or _encode(names)
 
 
-def _decode_error(text: str | None) -> Exception:
+def _decode_error(text: bytes | None) -> Exception:
     """Rebuild an error. This imports nothing, and calls no constructor of the user's."""
     module, name, *state = decode_row(text) if text else ("", "an exception")
     with suppress(Exception):

@@ -17,17 +17,17 @@ RANGES_MAX: Final = 1_000_000 // FAILURES_PER_TRIM + 1
 
 def archive(table: Table, after: LogIndex, through: LogIndex, failures: Sequence[LogIndex]) -> None:
     """Record which commands have failed in a range of the log."""
-    table.put(_key(through), json.dumps([after, *(index for index in failures if index <= through)]))
+    text = json.dumps([after, *(index for index in failures if index <= through)])
+    table.put(_key(through), text.encode())
     if table.count > RANGES_MAX:
         table.put(next(table.keys()), None)
 
 
 def has_failed(table: Table, index: LogIndex) -> bool | None:
     """Whether the command at `index` has failed. None if it is not in the archive."""
-    for key in table.keys_from(_key(index), 1):
-        if (row := table.get(key)) is not None:
-            after, *failures = json.loads(row.text)
-            return index in failures if after < index else None
+    if (key := table.key_from(_key(index))) and (text := table.get(key)):
+        after, *failures = json.loads(text)
+        return index in failures if after < index else None
     return None
 
 

@@ -33,8 +33,7 @@ class CommittedCommand(Command):
 
     @property
     def is_refused(self) -> bool:
-        """Whether the command had no effect: `apply` failed, or it repeats a proposal id. Raises
-        OutcomeUnknown if the state machine does not know."""
+        """Whether the command had no effect. Raises OutcomeUnknown if the state machine does not know."""
         if self._is_refused is None:
             raise OutcomeUnknown(f"the command at {self.index} may have been refused: {self._why_unknown}")
         return self._is_refused
@@ -50,8 +49,8 @@ class CommittedCommands:
         self._changed = asyncio.Event()
         self.is_awaited = False
         self._limit: LogIndex = sys.maxsize
-        self.describe: Callable[[Command], CommittedCommand] = CommittedCommand._make
-        """Adds the outcome to a command, if the state machine records it."""
+        self.describe: Callable[[Command], CommittedCommand | None] = CommittedCommand._make
+        """Adds the outcome to a command, if the state machine records it. None for a repeated proposal."""
 
     def limit_to(self, index: LogIndex) -> None:
         """Yield commands only up to `index` from now on, since later outcomes are not decided yet."""
@@ -94,4 +93,5 @@ class CommittedCommands:
                 for index, term, kind, data in entries
                 if kind == EntryKind.COMMAND and len(data) >= ORIGIN_BYTES and data != SWITCH
             ]:
-                yield command
+                if command is not None:
+                    yield command

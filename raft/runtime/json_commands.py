@@ -29,7 +29,23 @@ def encode_command(command: object) -> bytes:
         raise ValueError(_TOO_DEEP) from None
     if _is_too_deep(data):
         raise ValueError(_TOO_DEEP)
+    if b"{" in data:
+        _check_keys(command)
     return data
+
+
+def _check_keys(container: list[Any] | tuple[Any, ...] | dict[Any, Any]) -> None:
+    """Raise TypeError for a key that JSON would turn into a string."""
+    if isinstance(container, dict):
+        for key in container:
+            if not isinstance(key, str):
+                raise TypeError(
+                    f"a command is JSON, so its keys must be str, not {type(key).__name__}. It was not "
+                    "proposed. What to do: convert the keys, or pass a list of pairs"
+                )
+    for item in container.values() if isinstance(container, dict) else container:
+        if isinstance(item, (dict, list, tuple)):
+            _check_keys(item)
 
 
 def decode_command(data: bytes) -> Any:

@@ -11,10 +11,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Set
 from typing import TYPE_CHECKING
 
+from raft.common.origin import SWITCH_LEVEL
 from raft.common.plugins import Plugin
 from raft.core.errors import Stopping
 from raft.core.messages import Message, StateReport, StateRequest
-from raft.core.types import NodeId
+from raft.core.types import LogIndex, NodeId
 
 if TYPE_CHECKING:
     from raft.runtime.components import Components
@@ -50,9 +51,8 @@ class StateCheck(Plugin):
             self._donor.state_requested(message)
         elif isinstance(message, StateReport) and message.vote:
             # The sender compares states, and must not wait for this member's vote.
-            reply = StateReport(
-                core.node_id, message.sender, core.term, core.applied_index, 0, "", 0, knows_switch=True
-            )
+            head = core.node_id, message.sender, core.term, core.applied_index
+            reply = StateReport(*head, 0, "", 0, switch_level=SWITCH_LEVEL)
             self._parts.transport.send([reply])
 
 
@@ -74,6 +74,14 @@ class CheckedMachine(ABC):
     @abstractmethod
     def apply_switch(self) -> None:
         """Apply the SWITCH marker, which must be the next entry."""
+
+    @abstractmethod
+    def use_copy_of(self, source: str, path: str) -> None:
+        """Copy a stopped member's state directory to `path`, and use that. Raises OSError, StorageError."""
+
+    @abstractmethod
+    def begin_history(self, index: LogIndex) -> None:
+        """Make the state that of a new cluster, whose log begins after `index` (recovery.py)."""
 
     @abstractmethod
     def discard_initial_state(self, *, is_new: bool = True) -> None:

@@ -161,10 +161,10 @@ class DataDirectory:
             if disk is None:
                 disk = OsDisk()
                 path = os.path.abspath(path)
-                _make_directories(disk, path)
+                make_directories(disk, path)
                 lock = DirectoryLock(f"{path}/{LOCK_NAME}")
             else:
-                _make_directories(disk, path)
+                make_directories(disk, path)
             identity, known_members, is_joined = _identity(
                 disk, path, cluster_id, node_id, members, is_joining, make_incarnation
             )
@@ -416,7 +416,7 @@ def _release(lock: DirectoryLock | None) -> None:
         lock.release()
 
 
-def _make_directories(disk: Disk, path: str) -> None:
+def make_directories(disk: Disk, path: str) -> None:
     """Create `path` and missing parents, and make all these names durable.
 
     Until identity.json exists, every directory above it is synced, even an existing one: an earlier process

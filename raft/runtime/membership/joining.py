@@ -20,6 +20,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raft.core.errors import (
@@ -103,7 +104,12 @@ async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: flo
                 node_id += 1
             await _add_learner(node, node_id, urls, timeout_s)
         elif not member.is_learner or (is_learner and member.incarnation):
-            return member.node_id
+            if member.node_id == node.node_id or member.node_id in node.status().connected:
+                return member.node_id
+            raise NotYet(
+                "it is listed as a member, but does not answer. Start it. If it has lost its data directory, "
+                f"call remove_member({member.node_id:#x}), and then admit again"
+            )
         else:
             node_id = member.node_id
         reason = "it is a learner that has not finished Node.join"
@@ -136,7 +142,7 @@ async def create_directory(config: NodeConfig, seeds: Sequence[str], due_s: floa
     if config.members:
         raise ConfigError(["a new member gets the member list from the cluster: do not set `members`"])
     cluster, node_id = await _retry(
-        lambda timeout_s: _find_own_member(config, seeds, timeout_s), due_s, "this member has not joined"
+        partial(_find_own_member, config, seeds), due_s, "this member has not joined", logging.WARNING
     )
     initial = {member.node_id: InitialMember("", member.peer_urls) for member in cluster.initial}
     DataDirectory.open(
@@ -281,10 +287,12 @@ def overlap(urls: Iterable[str], others: Iterable[str]) -> bool:
     return not set(map(stored_address_of, urls)).isdisjoint(map(stored_address_of, others))
 
 
-async def _retry[T](attempt: Callable[[float], Awaitable[T]], due_s: float, failure: str) -> T:
-    """Call the idempotent `attempt` with a timeout until it succeeds. Raises JoinTimeout with the last
-    reason, and any permanent error immediately."""
-    loop = asyncio.get_running_loop()
+async def _retry[T](
+    attempt: Callable[[float], Awaitable[T]], due_s: float, failure: str, log_level: int = logging.INFO
+) -> T:
+    """Call the idempotent `attempt` with a timeout until it succeeds, and log each new reason to wait. Raises
+    JoinTimeout with the last reason, and any permanent error immediately."""
+    loop, logged = asyncio.get_running_loop(), ""
     while True:
         try:
             # Give even the last attempt enough time to report the real reason.
@@ -296,4 +304,7 @@ async def _retry[T](attempt: Callable[[float], Awaitable[T]], due_s: float, fail
                 raise
             if loop.time() >= due_s:
                 raise JoinTimeout(f"{failure} in time: {error}") from error
+            if str(error) != logged:
+                logged = str(error)
+                logger.log(log_level, "%s yet: %s", failure, logged)
         await asyncio.sleep(RETRY_INTERVAL_S)

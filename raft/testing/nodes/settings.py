@@ -72,7 +72,7 @@ def core_config(base: Config, drawn: CoreSettings) -> Config:
         uncommitted_bytes_max=drawn.uncommitted_bytes_max,
         apply_bytes_max=drawn.apply_bytes_max,
         apply_inflight_bytes_max=drawn.apply_inflight_bytes_max,
-        recent_bytes_max=2 * 1024,  # so that a run of a few hundred entries reads the log from disk
+        recent_bytes_max=6 * 1024,  # so that a run of a few hundred entries reads the log from disk
         pre_vote=base.pre_vote and drawn.pre_vote,
         check_quorum=base.check_quorum and drawn.check_quorum,
     )

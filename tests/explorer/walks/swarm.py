@@ -75,7 +75,7 @@ LIMITS = {
     "uncommitted_bytes_max": (150, 10_000, 10_000),
     "apply_bytes_max": (1, 10_000),
     "apply_inflight_bytes_max": (1, 10_000),
-    "recent_bytes_max": (1, 100, 10_000),
+    "recent_bytes_max": (1, 500, 50_000),
 }
 """Choices for the core's Config. An entry takes about 40 bytes."""
 

@@ -94,7 +94,7 @@ def test_an_older_member_delays_the_switch_even_while_it_is_down(
 
     def reported(self: Comparison, *arguments: int) -> object:
         made = report(self, *arguments)
-        return replace(made, knows_switch=made.sender not in older)
+        return replace(made, switch_level=int(made.sender not in older))
 
     async def scenario(cluster: VirtualJobs) -> None:
         for node_id in (1, 2):

@@ -22,10 +22,20 @@ async def pay(node, accounts, counts):
             await asyncio.sleep(0.01)
 
 
-async def main(directory, address, seed=None):
+async def back_up(node, machine, path, counts):
+    """Return the digest of the rows that were saved, and how many payments were made meanwhile."""
+    digests, open_snapshot, paid = [], machine.open_snapshot, counts["paid"]
+    machine.open_snapshot = lambda: digests.append(machine.digest()) or open_snapshot()
+    await node.backup(path, timeout_s=TIMEOUT_S)
+    return digests[0], counts["paid"] - paid
+
+
+async def main(directory, address, seed=None, source=None):
     machine, counts, load = raft.RowMachine(ledger), {"paid": 0}, []
-    if seed:
-        config = raft.NodeConfig(data_dir=directory, peer_urls=(f"http://{address}",))
+    config = raft.NodeConfig(data_dir=directory, peer_urls=(f"http://{address}",))
+    if source:
+        node = await raft.Node.recover(config, machine, source)
+    elif seed:
         node = await raft.Node.join(config, machine, seed, timeout_s=TIMEOUT_S)
     else:
         config = raft.NodeConfig(data_dir=directory, node_id=1, members=raft.members_at(address))
@@ -44,6 +54,10 @@ async def main(directory, address, seed=None):
                 await node.admit(peer, timeout_s=TIMEOUT_S)
             case ["remove", node_id]:
                 await node.remove_member(node_id, timeout_s=TIMEOUT_S)
+            case ["back up", path]:
+                counts["saved"] = await back_up(node, machine, path, counts)
+            case ["count"]:
+                counts["count"] = await node.propose(["count"], timeout_s=TIMEOUT_S)
             case ["sum"]:
                 counts["sum"] = sum(row["balance"] for row in machine.state.values())
         await node.read_barrier(timeout_s=TIMEOUT_S)

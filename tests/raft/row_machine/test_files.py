@@ -3,17 +3,19 @@
 import random
 import shutil
 from contextlib import closing, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 
 import pytest
 
 import raft
+from raft.replicas.files import Rebuild
 from raft.row_machine import refusals
 from raft.row_machine.files import BACKUPS_MAX
 from raft.storage.disk import OsDisk, OsFile
 from raft.testing import check
-from tests.raft.row_machine.machines import copy_state, flush, ledger, opened, run
+from tests.raft.row_machine.machines import copy_state, flush, ledger, opened, run, shrink_cache
 
 
 class OwnMachine(raft.RowMachine):
@@ -22,7 +24,8 @@ class OwnMachine(raft.RowMachine):
 
 def draw_command(rng):
     first, other = rng.randrange(6), rng.randrange(6)
-    return rng.choice([["open", first, first + 2], ["move", first, other, 60], ["close", first]])
+    moves = [["move", first, other, 60], ["sweep", first]]
+    return rng.choice([["open", first, first + 2], ["close", first], *moves])
 
 
 @pytest.mark.slow
@@ -33,15 +36,24 @@ def test_it_passes_the_simulator(seeds):
     assert reached["snapshots_installed"] and reached["restarts_from_flushed_state"]
 
 
+@pytest.mark.slow
+def test_it_passes_the_simulator_with_a_cache_of_a_few_rows(monkeypatch):
+    make = partial(OwnMachine, ledger, **shrink_cache(monkeypatch))
+    reached = check(lambda _: make(), draw_command, seeds=range(6), in_second_process=False)
+    assert reached["snapshots_installed"] and reached["restarts_from_flushed_state"]
+
+
 def transfers(rng, accounts, number=20):
-    return [["move", rng.randrange(accounts), rng.randrange(accounts), 40] for _ in range(number)]
+    moves = [["move", rng.randrange(accounts), rng.randrange(accounts), 40] for _ in range(number)]
+    return [*moves, ["sweep", rng.randrange(accounts)]]
 
 
-@pytest.mark.sampled(cases=1)
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sampled(cases=2)
+@pytest.mark.parametrize("seed", range(6))
 def test_a_power_cut_loses_nothing_that_was_flushed(tmp_path, monkeypatch, seed):
     """Of the WAL's sectors that were written since it was last synced, any may be lost."""
-    rng, machine = random.Random(seed), opened(tmp_path / "live")
+    options = shrink_cache(monkeypatch) if seed % 2 else {}
+    rng, machine = random.Random(seed), opened(tmp_path / "live", **options)
     wal, synced, digests, flushed_index = tmp_path / "live/rows/rows.db-wal", [b""], {0: machine.digest()}, 0
     monkeypatch.setattr(OsFile, "sync_data", lambda file: synced.append(Path(file.path).read_bytes()))
     run(machine, ["open", 0, 300])
@@ -53,6 +65,8 @@ def test_a_power_cut_loses_nothing_that_was_flushed(tmp_path, monkeypatch, seed)
         digests[machine.applied_index] = machine.digest()
         if turn % 2:
             flushed_index = machine.flush()
+        else:
+            machine._replica.database.store_sealed()  # the cut comes before the sync
         if turn == 6:
             snapshot.close()
         cut = shutil.copytree(tmp_path / "live", tmp_path / str(turn))
@@ -125,16 +139,41 @@ def test_a_crash_between_the_renames_of_an_installation_leaves_one_of_the_states
     assert indexes == [1, 1, 2, 2]
 
 
-def test_the_latest_replaced_states_are_kept_whole(tmp_path):
+@pytest.mark.parametrize(("kind", "kept"), [("replaced", 1), ("diverged", BACKUPS_MAX)])
+def test_the_latest_replaced_states_are_kept_whole(tmp_path, kind, kept):
     sender, receiver = opened(tmp_path / "sender"), opened(tmp_path / "receiver")
     for turn in range(BACKUPS_MAX + 1):
         run(sender, ["open", 0, 1], ["open", 0, 1])
         run(receiver, ["open", 7 + turn, 8 + turn])
+        if kind == "diverged":
+            receiver._replica.discard(Rebuild("it differs", receiver.applied_index))
         copy_state(sender, receiver)
-    backups = sorted((tmp_path / "receiver").glob("replaced-*"))
-    assert len(backups) == BACKUPS_MAX
+    backups = sorted((tmp_path / "receiver").glob(f"{kind}-*"))
+    assert len(backups) == kept
     shutil.copytree(backups[-1], tmp_path / "look/rows")
     assert list(opened(tmp_path / "look").state) == ["account/0000000", f"account/{7 + BACKUPS_MAX:07}"]
+
+
+@pytest.mark.parametrize("make", [raft.RowMachine, lambda apply: raft.JsonMachine(apply, {})])
+def test_only_a_state_that_has_lagged_makes_room_for_a_snapshot(tmp_path, make):
+    machine = make(ledger)
+    machine.use_directory(str(tmp_path))
+    for name in ("replaced-1-0", "diverged-1-0"):
+        (tmp_path / name).touch()
+    machine.begin_restore().discard()
+    assert [path.name for path in tmp_path.glob("*-1-0")] == ["diverged-1-0"]
+
+
+def test_a_spill_saves_nothing(tmp_path, monkeypatch):
+    machine = opened(tmp_path, **shrink_cache(monkeypatch))
+    run(machine, ["open", 0, 2])
+    flush(machine)
+    run(machine, *(["open", first, first + 10] for first in range(0, 100, 10)))
+    database = machine._replica.database
+    assert database.has_spilled and database.unsealed_bytes < 5000
+    assert machine.flush() == 1 and len(list(machine.state)) == 100
+    machine.close()
+    assert len(list(opened(tmp_path).state)) == 2
 
 
 def forgiving(rows, command):
@@ -148,9 +187,10 @@ def test_a_full_disk_stops_the_member_and_loses_nothing(tmp_path):
     machine = opened(tmp_path, forgiving)
     run(machine, ["open", 0, 2])
     flush(machine)
-    machine._replica.database.query("PRAGMA max_page_count = 20")
-    for use in (lambda: run(machine, ["open", 2, 2000]), lambda: dict(machine.state), lambda: flush(machine)):
-        with pytest.raises(raft.RaftError, match=r"disk is full|was interrupted"):
+    machine._replica.database.write("PRAGMA max_page_count = 20")
+    run(machine, ["open", 2, 2000])
+    for use in (lambda: flush(machine), lambda: dict(machine.state), lambda: run(machine, ["close", 0])):
+        with pytest.raises(raft.StorageError, match="disk is full"):
             use()
     machine.close()
     assert len(opened(tmp_path).state) == 2
@@ -192,6 +232,13 @@ def test_damage_that_a_snapshot_finds_stops_its_sender(tmp_path):
     ):
         with pytest.raises(raft.StorageError, match="is damaged"):
             use()
+
+
+def test_an_error_that_is_not_about_the_file_is_no_damage(tmp_path):
+    machine = opened(tmp_path)
+    machine._replica.database._connection.close()
+    with pytest.raises(raft.StorageError, match="cannot be used: ProgrammingError"):
+        machine.state.get("a")
 
 
 def test_a_file_that_is_no_database_is_named_at_startup(tmp_path):

@@ -1,6 +1,8 @@
 """A proposal with an id is applied once, and each repetition gets its first outcome."""
 
 import asyncio
+import json
+from contextlib import suppress
 
 import pytest
 
@@ -35,13 +37,39 @@ def test_a_repetition_at_any_member_gets_the_first_outcome(tmp_path):
         await cluster.stop(3)
         await cluster.start(3)
         assert await nodes[3].propose(MOVE, proposal_id=paid, timeout_s=20) == 40
-        with pytest.raises(raft.Refused, match="another command"):
+        with pytest.raises(raft.ProposalIdReused, match="another command"):
             await nodes[1].propose(["close", 0], proposal_id=paid)
         assert (await cluster.read(2))["account/0000000"]["balance"] == 100
-        log = [c async for c in nodes[2].committed(through=cluster.machines[2].applied_index)]
-        assert [c.is_refused for c in log if c.data == b'["move",0,1,60]'] == [False] + [True] * 6
 
     in_cluster(tmp_path, scenario)
+
+
+def test_a_reader_gets_each_proposal_once_also_when_its_id_is_forgotten(tmp_path, monkeypatch):
+    monkeypatch.setattr(proposals, "IDS_MAX", 2)
+
+    async def scenario(cluster):
+        node = cluster.nodes[1]
+        for command in (["open", 0, 2], MOVE, MOVE, ["close", 0]):
+            proposal_id = await node.new_proposal_id()
+            for attempt in (command, command, ["close", 1]):
+                with suppress(raft.Refused, raft.ProposalIdReused):
+                    await node.propose(attempt, proposal_id=proposal_id)
+        await cluster.stop(3)
+        await cluster.start(3)
+        await cluster.read(3)
+        log = cluster.nodes[3].committed(through=cluster.machines[3].applied_index)
+        read = [(json.loads(command.data), command.is_refused) async for command in log]
+        assert read == [(["open", 0, 2], False), (MOVE, False), (MOVE, True), (["close", 0], False)]
+
+    in_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(("first", "kind"), [(None, raft.ProposalIdReused), (KeyError(), raft.Refused)])
+def test_an_id_with_another_command_does_not_deny_the_first(first, kind):
+    commands = [attach_id(f"{0:016x}-{0:024x}", command) for command in (b'{"at":1}', b'{"at":2}')]
+    _, (error,) = run(raft.RowMachine(lambda *_: first), *commands)
+    assert type(error) is kind and not error.retryable and "new" not in str(error)
+    assert (error.applied == "no") == (first is not None)
 
 
 def test_a_canary_does_not_repeat_a_result_that_the_voters_reject(tmp_path):
@@ -84,6 +112,7 @@ def count_up(rows, _):
 
 def test_a_late_repetition_never_runs_also_after_a_snapshot(tmp_path, monkeypatch):
     monkeypatch.setattr(proposals, "IDS_MAX", 3)
+    monkeypatch.setattr(proposals, "REPETITIONS_MAX", 2)
     sender, receiver = opened(tmp_path / "sender", count_up), opened(tmp_path / "receiver", count_up)
     commands = [attach_id(new_id(index), b"[]") for index in (0, 1, 2, 3, 4)]
     assert run(sender, *commands) == [1, 2, 3, 4, 5]
@@ -96,7 +125,7 @@ def test_a_late_repetition_never_runs_also_after_a_snapshot(tmp_path, monkeypatc
     )
     [foreign] = run(receiver, attach_id(new_id(1000), b"[]"))
     assert "not issued by this cluster" in str(foreign.result)
-    assert receiver.state == {"count": 5} and receiver._replica.database.results.count == 3
+    assert receiver.state == {"count": 5} and receiver._replica.database.results.count == 3 + 2
 
 
 class Declined(raft.Refused):

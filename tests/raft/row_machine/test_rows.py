@@ -2,17 +2,21 @@
 
 import copy
 import random
+import tracemalloc
 from collections import Counter, OrderedDict, defaultdict, deque
+from contextlib import closing
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import StrEnum
+from itertools import islice
 
 import pytest
 
 import raft
 from raft.row_machine.encoding import decode_row, encode_row
 from raft.row_machine.rows import ROW_BYTES_MAX
-from tests.raft.row_machine.machines import flush, ledger, opened, run
+from raft.row_machine.stored_table import StoredTable
+from tests.raft.row_machine.machines import copy_state, flush, ledger, opened, run, shrink_cache
 
 KEYS = ["", "a", "a/1", "a/2", "a\0", "b", "b/é", "b/\uffff", "b/😀", "1"]
 VALUES = [
@@ -29,15 +33,16 @@ class SortedDict(dict):
     def __iter__(self):
         return iter(sorted(self.keys()))
 
-    def scan(self, prefix):
-        return ((key, self[key]) for key in self if key.startswith(prefix))
+    def scan(self, prefix, after=None):
+        keys = [key for key in self if key.startswith(prefix) and (after is None or key > after)]
+        return ((key, self[key]) for key in keys if key in self)
 
 
 def random_program(rows, command):
     rng, seen = random.Random(command[0]), []
     for _ in range(rng.randint(1, 6)):
         key, other, value = rng.choice(KEYS), rng.choice(KEYS), copy.deepcopy(rng.choice(VALUES))
-        match rng.randrange(14):
+        match rng.randrange(16):
             case 0 | 1 | 2:
                 rows[key] = value
             case 3:
@@ -64,14 +69,24 @@ def random_program(rows, command):
                 raise raft.Refused("no")
             case 13:
                 seen.append(repr(rows[key]))
+            case 14:
+                seen.append(repr(list(rows.scan(key[:1], after=other))))
+            case 15:
+                for name, _ in rows.scan("", after=other):
+                    seen.append((name, next(rows.scan(name[:1]))[0]))
+                    for flipped in rng.choices(KEYS, k=2):
+                        rows.pop(flipped) if flipped in rows else rows.update({flipped: 0})
     return seen
 
 
-@pytest.mark.sampled(cases=1)
-@pytest.mark.parametrize("seed", range(5))
-def test_rows_give_what_a_copied_dict_gives(tmp_path, seed):
-    rng, plain, machine = random.Random(seed), SortedDict(), opened(tmp_path, random_program)
-    for _ in range(120):
+@pytest.mark.sampled(cases=2)
+@pytest.mark.parametrize("seed", range(12))
+def test_rows_give_what_a_copied_dict_gives(tmp_path, monkeypatch, seed):
+    """Also at each stage of a flush, in scans that outlive commands, and in snapshots."""
+    options = shrink_cache(monkeypatch) if seed % 2 else {}
+    rng, plain, scans = random.Random(seed), SortedDict(), []
+    machine = opened(tmp_path, random_program, **options)
+    for _ in range(150):
         commands, expected = [[rng.getrandbits(32)] for _ in range(rng.randint(1, 5))], []
         for command in commands:
             changed = copy.deepcopy(plain)
@@ -81,10 +96,26 @@ def test_rows_give_what_a_copied_dict_gives(tmp_path, seed):
             except Exception as error:
                 expected.append(error)
         assert repr(run(machine, *commands)) == repr(expected)
-        if rng.random() < 0.03:
-            flush(machine)
-            machine.close()
-            machine = opened(tmp_path, random_program)
+        match rng.randrange(30):
+            case 0:
+                flush(machine)
+                machine.close()
+                machine, scans = opened(tmp_path, random_program, **options), []
+            case 1 | 2 | 3:
+                machine.finish_write()
+            case 4 | 5:
+                machine.flush()
+            case 6:
+                with closing(opened(tmp_path / "copy")) as receiver:
+                    copy_state(machine, receiver)
+                    assert repr(list(receiver.state.items())) == repr(list(plain.scan("")))
+        prefix, after = rng.choice(KEYS)[:1], rng.choice([None, *KEYS])
+        scans = [
+            *scans[-5:],
+            (machine.state.scan(prefix, after=after), iter(list(plain.scan(prefix, after)))),
+        ]
+        for scan, rows in scans:
+            assert repr(next(scan, None)) == repr(next(rows, None))
         assert repr(list(machine.state.items())) == repr(list(plain.scan("")))
         assert len(machine.state) == len(plain)
 
@@ -97,7 +128,7 @@ def test_the_text_of_rows_and_their_digest_never_change():
         '#["dict",1,["Decimal","1.50"]]': {1: Decimal("1.50")},
     }
     for text, value in texts.items():
-        assert (encode_row(value)[0], decode_row(text)) == (text, value)
+        assert (encode_row(value)[0].decode(), decode_row(text.encode())) == (text, value)
     machine = raft.RowMachine(ledger)
     run(machine, ["open", 0, 2])
     assert machine.digest() == "b5cc11931cccdc4e9e3f570814968d7b00c802670c7831da00ef9348a25be7d8"
@@ -160,31 +191,63 @@ def test_the_rows_cannot_outlive_their_command():
             use()
 
 
-def test_a_reader_cannot_change_the_state_or_see_two_of_them():
-    machine = raft.RowMachine(ledger)
-    run(machine, ["open", 0, 3])
-    machine.state["account/0000000"]["balance"] = 0
-    with pytest.raises(TypeError):
-        machine.state["new"] = 1
-    scan = machine.state.scan("account/")
-    assert next(scan)[1]["balance"] == 100
-    run(machine, ["move", 0, 1, 5])
-    with pytest.raises(RuntimeError, match="changed during iteration"):
-        next(scan)
+def test_a_lone_surrogate_fails_whatever_is_in_memory():
+    machine = raft.RowMachine(
+        lambda rows, command: (list(rows), rows.get(command[0]), *rows.scan(command[1]))
+    )
+    assert {type(error) for error in run(machine, ["\ud800", ""], ["", "\ud800"])} == {UnicodeEncodeError}
 
 
-def test_the_work_of_a_command_does_not_grow_with_the_state():
-    def take(rows, command):
-        if command[0] == "open":
+def queue(rows, command):
+    match command:
+        case ["page", after]:
+            return [key for key, _ in islice(rows.scan("account/", after=after), 10)]
+        case ["take", count]:
+            for _ in range(count):
+                del rows[next(rows.scan("account/"))[0]]
+                rows[f"account/z{len(rows):07}{next(iter(rows))}"] = 1
+        case _:
             return ledger(rows, command)
-        del rows[next(rows.scan("account/"))[0]]
-        return raft.Refused(len(rows))
 
-    def steps_with(count):
-        machine, steps = raft.RowMachine(take), []
-        run(machine, ["open", 0, count])
-        machine._replica.database._connection.set_progress_handler(lambda: steps.append(1), 1)
-        assert run(machine, ["take"])[0].args == (count - 1,) and machine.digest()
-        return len(steps)
 
-    assert 0 < steps_with(2000) == steps_with(20)
+def work_of(tmp_path, monkeypatch, accounts, *commands):
+    """Return the steps of SQLite, and the keys that were looked at, for commands on stored rows."""
+    steps, key_from = [], StoredTable.key_from
+    with monkeypatch.context() as patch:
+        patch.setattr(StoredTable, "key_from", lambda *call: steps.append(1) or key_from(*call))
+        with closing(opened(tmp_path / str(accounts), queue)) as machine:
+            run(machine, ["open", 0, accounts])
+            flush(machine)
+            steps.clear()
+            machine._replica.database._connection.set_progress_handler(lambda: steps.append(1), 1)
+            assert not any(isinstance(result, Exception) for result in run(machine, *commands))
+    return len(steps)
+
+
+def test_the_work_of_a_command_does_not_grow_with_the_state(tmp_path, monkeypatch):
+    small, large = (
+        work_of(tmp_path, monkeypatch, count, ["take", 1], ["page", f"account/{count - 50:07}"])
+        for count in (100, 2000)
+    )
+    assert 0 < small == large
+
+
+@pytest.mark.parametrize("takes", [lambda n: [["take", n]], lambda n: [["take", 1]] * n], ids=["one", "many"])
+def test_repeated_scans_of_a_queue_are_linear(tmp_path, monkeypatch, takes):
+    few, many = (work_of(tmp_path, monkeypatch, count + 1, *takes(count)) for count in (40, 400))
+    assert many < 12 * few
+
+
+def test_the_cache_keeps_to_its_size(tmp_path):
+    machine = opened(tmp_path, cache_bytes=1 << 20)
+    tracemalloc.start()
+    try:
+        for first in range(0, 5000, 100):
+            run(machine, ["open", first, first + 100])
+            if machine.flush_wanted():
+                flush(machine)
+        assert 400_000 < tracemalloc.get_traced_memory()[0] < 1 << 20
+    finally:
+        tracemalloc.stop()
+    with pytest.raises(ValueError, match="cache_bytes"):
+        raft.RowMachine(ledger, cache_bytes=64)

@@ -119,7 +119,7 @@ MESSAGES = st.one_of(
         is_outdated=st.booleans(),
         is_copy=st.booleans(),
         matched=st.tuples(IDS),
-        knows_switch=st.booleans(),
+        switch_level=st.integers(0, 2),
         is_trusted=st.booleans(),
         is_idle=st.booleans(),
     ),

@@ -1,0 +1,188 @@
+"""The mapping through which readers see the rows, in any thread.
+
+Each step of a read holds the lock that a slice of commands holds, so it sees whole commands. An iteration has
+many steps, and shows the rows as they were at its first: commands leave it the former texts of the rows that
+it has yet to reach.
+"""
+
+from collections import deque
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from threading import RLock, get_ident, local
+from typing import Any, Final
+
+from raft.row_machine.database import Database
+from raft.row_machine.encoding import decode_row
+from raft.row_machine.layers import Layer, successor
+from raft.row_machine.rows import Change, scan_bounds
+from raft.row_machine.table import Table
+
+UNDO_BYTES_MAX: Final = 16 * 1024 * 1024
+"""The limit for the former rows that one iteration keeps."""
+
+
+class _Iteration:
+    """An iteration in progress, which has yet to yield the keys with `prefix` from `start` on."""
+
+    def __init__(self, prefix: str, start: str) -> None:
+        self.prefix, self.start = prefix, start
+        self.undo: Layer | None = Layer()
+        """Restores the rows ahead that have changed. None if they were too many, or a snapshot has come."""
+
+    def keep(self, key: str, old: bytes | None, text: bytes | None) -> None:
+        undo = self.undo
+        if undo is not None and key >= self.start and key.startswith(self.prefix) and key not in undo.texts:
+            # Later commands may add or delete the key again, so the layer must hide it in any case.
+            undo.replace(key, None if old is not None else text, old)
+            if undo.size_bytes > UNDO_BYTES_MAX:
+                self.undo = None
+
+    def step(self, table: Table, *, has_values: bool) -> tuple[str, bytes | None] | None:
+        """Return the next key, with its text if `has_values`. None at the end."""
+        if (undo := self.undo) is None:
+            raise RuntimeError("too many rows changed during iteration: read them in pages, with `after`")
+        key = undo.key_from(table.key_from, self.start)
+        if key is None or not key.startswith(self.prefix):
+            return None
+        self.start = successor(key)
+        return key, (undo.texts.get(key) or table.peek(key)) if has_values else None
+
+
+class Readers:
+    """What the readers of a RowMachine share with its replica. Use it only under `lock`."""
+
+    database: Database
+
+    def __init__(self) -> None:
+        self.lock = RLock()
+        self.iterations: set[_Iteration] = set()
+        self.writer_thread = 0
+        """The thread that applies commands."""
+
+    def before_write(self, changes: Sequence[Change]) -> None:
+        for iteration in tuple(self.iterations):  # the garbage collector may end one at any time
+            for change in changes:
+                iteration.keep(*change)
+
+    def use(self, database: Database) -> None:
+        """Switch to another database, which ends the iterations in progress."""
+        self.database = database
+        for iteration in tuple(self.iterations):
+            iteration.undo = None
+
+    def table(self) -> Table:
+        self.database.raise_fault()
+        return self.database.rows
+
+
+class _Listing(local):
+    """The keys that `keys()` has yielded in one thread, and the hash of the rows at that time."""
+
+    keys: deque[str] | None = None
+    hash_sum = 0
+
+
+class ReadOnlyRows(Mapping[str, Any]):
+    """The current state of a RowMachine, for readers in any thread. Each lookup returns a new copy of the
+    value. `scan`, `items`, `values` and an iteration each show the rows of one moment."""
+
+    _listing: _Listing | None = None
+
+    def __init__(self, readers: Readers) -> None:
+        self._readers = readers
+
+    def __getitem__(self, key: object) -> Any:
+        with self._readers.lock:
+            table = self._readers.table()
+            if self._listing is not None:
+                self._check_copy(self._listing, key, table)
+            text = table.get(str.__str__(key)) if isinstance(key, str) else None
+        if text is None:
+            raise KeyError(key)
+        return decode_row(text)
+
+    def __len__(self) -> int:
+        with self._readers.lock:
+            return self._readers.database.rows.count
+
+    def __iter__(self) -> Iterator[str]:
+        return (key for key, _ in self._rows("", None, has_values=False))
+
+    def scan(self, prefix: str = "", *, after: str | None = None) -> Iterator[tuple[str, Any]]:
+        """Yield the keys that begin with `prefix` and their values, in order, as they are at the first step.
+        With `after`, only greater keys are yielded: pass the last key of one page to get the next.
+
+        Raises RuntimeError if some 16 MiB of the rows ahead change meanwhile, or a snapshot replaces them.
+        """
+        return ((key, decode_row(text or b"")) for key, text in self._rows(prefix, after, has_values=True))
+
+    def keys(self) -> KeysView[str]:
+        return _Keys(self)
+
+    def items(self) -> ItemsView[str, Any]:
+        return _Items(self)
+
+    def values(self) -> ValuesView[Any]:
+        return _Values(self)
+
+    def _rows(
+        self, prefix: str, after: str | None, *, has_values: bool
+    ) -> Iterator[tuple[str, bytes | None]]:
+        readers, iteration = self._readers, _Iteration(*scan_bounds(prefix, after))
+        try:
+            with readers.lock:
+                readers.iterations.add(iteration)
+            while True:
+                with readers.lock:
+                    row = iteration.step(readers.table(), has_values=has_values)
+                if row is None:
+                    return
+                yield row
+        finally:
+            readers.iterations.discard(iteration)
+
+    # `dict(state)` lists `keys()`, and then looks up each of those very objects in turn. On the event loop
+    # no command comes in between. In another thread one may, and the copy must not have half of it.
+
+    def _listed_keys(self) -> Iterator[str]:
+        with self._readers.lock:
+            if get_ident() == self._readers.writer_thread:
+                return iter(self)
+            listing = self._listing = self._listing or _Listing()
+            listing.keys, listing.hash_sum = deque(), self._readers.table().hash_sum
+        return self._note_keys(listing.keys)
+
+    def _note_keys(self, keys: deque[str]) -> Iterator[str]:
+        for key in self:
+            keys.append(key)
+            yield key
+
+    def _check_copy(self, listing: _Listing, key: object, table: Table) -> None:
+        if not listing.keys or listing.keys.popleft() is not key:
+            listing.keys = None
+        elif table.hash_sum != listing.hash_sum and get_ident() != self._readers.writer_thread:
+            listing.keys = None
+            raise RuntimeError("the rows changed during iteration: in a thread, use `items()` or `scan`")
+
+
+class _Keys(KeysView[str]):
+    _mapping: ReadOnlyRows
+
+    def __iter__(self) -> Iterator[str]:
+        return self._mapping._listed_keys()
+
+
+class _Items(ItemsView[str, Any]):
+    _mapping: ReadOnlyRows
+
+    def __iter__(self) -> Iterator[tuple[str, Any]]:
+        return self._mapping.scan()
+
+
+class _Values(ValuesView[Any]):
+    _mapping: ReadOnlyRows
+
+    def __iter__(self) -> Iterator[Any]:
+        return (value for _, value in self._mapping.scan())
+
+    def __contains__(self, value: object) -> bool:
+        return value in iter(self)
