@@ -22,6 +22,9 @@ routes = web.RouteTableDef()
 @routes.post("/take")
 @aiohttp_participant(stock)
 def take(cursor: sqlite3.Cursor, count: int) -> None:
+    [left] = cursor.execute("SELECT count FROM apples").fetchone()
+    if count > left:
+        raise Refused("not enough apples")
     cursor.execute("UPDATE apples SET count = count - ?", [count])
 
 
@@ -41,7 +44,9 @@ def pay(cursor: sqlite3.Cursor, price: int) -> None:
 
 @routes.post("/buy")
 async def buy(request: web.Request) -> web.Response:
-    count = int(await request.text())
+    text = (await request.text()).strip()
+    if not text.isdecimal() or (count := int(text)) == 0:
+        return web.Response(status=400, text="send the number of apples, 1 or more\n")
     order = Saga()
     order.step(f"{HERE}/take", compensate=f"{HERE}/put_back", payload=count)
     order.step(f"{HERE}/pay", payload=2 * count)
