@@ -2,8 +2,13 @@
 
 Each process gets a *shard* of the files, so that every file is collected only once. The slow tests are
 divided in tests/suites/.
+
+As a program, this takes the arguments of pytest, and exits with 0 if their tests need nothing outside .venv.
 """
 
+import sys
+from collections.abc import Iterable
+from pathlib import Path
 from typing import Final
 
 BASIC_TESTS: Final = {
@@ -18,11 +23,15 @@ BASIC_TESTS: Final = {
     "server": ("test_settings.py", "test_start.py"),
     "cli": ("test_arguments.py", "test_commands.py"),
     "process": ("test_faults.py", "test_transactions.py"),
+    "partitions": ("",),
     "style": ("",),
 }
 """The tests of `./tests/run`, as prefixes of paths in each folder: every package's core logic and main
 interface, a real cluster under kills and a partition, and the house rules. They may need no program outside
 .venv. `./tests/run --rest` runs all other files."""
+
+PYTHON_ONLY: Final = ("raft", "raft_simulator", "explorer", "mixed_programs", "workflow_simulator")
+"""The folders whose other tests need no program outside .venv either."""
 
 SHARDS: Final = (
     "raft/testing/ sites/ cluster_simulator/ workflow_simulator/ explorer/ mixed_programs/",
@@ -53,3 +62,20 @@ def shard_of(path: str) -> int:
     """Return the shard of a test file, by its path from the top of the tree."""
     matches = [path.removeprefix("tests/").startswith(tuple(prefixes.split())) for prefixes in SHARDS]
     return [*matches, True].index(True)
+
+
+def needs_only_python(arguments: Iterable[str]) -> bool:
+    """Return whether these arguments of pytest name tests, none of which needs anything outside .venv."""
+    tests = Path(__file__).resolve().parent
+    paths = [Path(argument.partition("::")[0]).resolve() for argument in arguments if "tests" in argument]
+    named = [path for path in paths if path.is_relative_to(tests)]
+    files = [file for path in named for file in (path.rglob("test_*.py") if path.is_dir() else [path])]
+    return bool(named) and all(
+        file.relative_to(tests).parts[0] in PYTHON_ONLY
+        or part_of(file.relative_to(tests.parent).as_posix()) == "basic"
+        for file in files
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(not needs_only_python(sys.argv[1:]))

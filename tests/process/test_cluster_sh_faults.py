@@ -1,27 +1,13 @@
-"""`cluster.sh partition`, `cut` and similar commands on real processes: who serves, who refuses, and that
-the cluster recovers."""
+"""`cluster.sh partition`, `cut` and similar commands on real processes: what they print, and that they take
+effect. tests/partitions has what a cluster guarantees under such faults."""
 
-import asyncio
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.history.rpc import Rpc
 from tests.support.cluster.cluster import LocalCluster, run
 from tests.support.cluster.script import Script
-
-WAIT_S = 120.0
-POLL_S = 0.1
-
-
-def until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {WAIT_S:g} s: {what}"
-        time.sleep(POLL_S)
 
 
 def endpoint(script: Script, node: int) -> str:
@@ -34,25 +20,10 @@ def at(script: Script, node: int, *arguments: str, timeout: str = "20s") -> tupl
     return done.returncode, done.stdout + done.stderr
 
 
-def hashes(script: Script, nodes: range) -> set[tuple[int, int]]:
-    """Return the revisions and hashes of the nodes."""
-
-    async def of(node: int) -> tuple[int, int]:
-        async with Rpc(endpoint(script, node)) as rpc:
-            answer = await rpc.hash_kv(0, timeout_s=5.0)
-        return answer.header.revision, answer.hash
-
-    async def of_all() -> set[tuple[int, int]]:
-        return set(await asyncio.gather(*map(of, nodes)))
-
-    return asyncio.run(of_all())
-
-
 @pytest.mark.slow
 def test_a_partition_of_two_and_three(script: Script) -> None:
     nodes = range(1, 6)
     script.ok("start", "5")
-    script.ok("ctl", "put", "a", "before")
     leader = script.leader()
     # The leader and the next node are the minority.
     few = sorted({leader, leader % 5 + 1})
@@ -64,12 +35,7 @@ def test_a_partition_of_two_and_three(script: Script) -> None:
     assert script.column("FAULTS").count("cut=" + ",".join(f"n{node}" for node in few)) == 3
 
     assert at(script, many[0], "put", "a", "of the majority") == (0, "OK\n")
-    assert at(script, many[1], "get", "a") == (0, "a\nof the majority\n")
-    for node in few:
-        status, said = at(script, node, "put", "a", "of the minority", timeout="3s")
-        assert status in (3, 4), (status, said)
-        assert at(script, node, "get", "a", timeout="1s")[0] == 3
-        assert at(script, node, "get", "a", "--consistency", "s") == (0, "a\nbefore\n")
+    assert at(script, few[0], "get", "a", timeout="1s")[0] == 3
 
     # A restarted node has no faults, and the others keep theirs.
     said = script.ok("restart", str(few[1]))
@@ -83,33 +49,19 @@ def test_a_partition_of_two_and_three(script: Script) -> None:
     assert script.ok("heal") == "".join(f"n{node}  no faults\n" for node in nodes)
     for node in nodes:
         assert at(script, node, "get", "a") == (0, "a\nof the majority\n")
-    until(lambda: len(hashes(script, nodes)) == 1, "all nodes are equal")
 
 
 @pytest.mark.slow
-def test_a_link_cut_in_one_direction_causes_no_new_term(script: Script) -> None:
-    """A node that no longer hears the leader asks the others for an election. They still hear the leader,
-    and refuse."""
-    # On a busy machine this takes half a minute, and nothing else may cause a new term.
-    script.ok("start", QUORUMLOG_ELECTION_TIMEOUT="4000")
+def test_faults_of_single_links(script: Script) -> None:
+    script.ok("start")
     leader = script.leader()
     deaf, other = (node for node in (1, 2, 3) if node != leader)
-    before = script.column("TERM")
 
     script.ok("cut", str(leader), str(deaf))
     assert script.table()[f"n{leader}"]["FAULTS"] == f"cut-to=n{deaf}"
     assert script.table()[f"n{deaf}"]["FAULTS"] == f"cut-from=n{leader}"
-    until(lambda: script.table()[f"n{deaf}"]["ROLE"] == "no-leader", "it misses its leader")
-    for value in ("x", "y"):
-        assert at(script, other, "put", "a", value) == (0, "OK\n")
-        # The others refuse it again and again, and each write takes some time in between.
-        assert at(script, deaf, "get", "a", timeout="3s")[0] == 3
-    assert script.column("TERM") == before
-    assert script.leader() == leader
-
+    assert at(script, other, "put", "a", "x") == (0, "OK\n")
     script.ok("heal")
-    assert at(script, deaf, "get", "a") == (0, "a\ny\n")
-    assert script.column("TERM") == before
 
     # The other direction: its acknowledgements do not arrive, but nobody needs them.
     script.ok("cut", str(deaf), str(leader))
@@ -117,7 +69,6 @@ def test_a_link_cut_in_one_direction_causes_no_new_term(script: Script) -> None:
     assert at(script, deaf, "get", "a", "--consistency", "s")[0] == 0
     script.ok("heal")
     assert at(script, deaf, "get", "a") == (0, "a\nz\n")
-    assert script.column("TERM") == before and script.leader() == leader
 
     # A node with slow or lossy links still answers, and so do all others.
     script.ok("slow", str(deaf), "20")

@@ -175,24 +175,6 @@ def test_zones_and_an_ack_policy(quorumlog_cluster):
     cluster.assert_linearizable()
 
 
-@pytest.mark.quorumlog_cluster(zones=["main", "main", "dr"], ack_policy="--require zone:2")
-async def test_one_cut_link_does_not_defeat_the_ack_policy(quorumlog_cluster):
-    cluster = quorumlog_cluster
-    old, other, dr = cluster.nodes
-    cluster.move_leader(old)
-    cluster.cut(old, dr)
-    async with cluster.async_client(other, timeout_s=TIMEOUT_S) as client:
-
-        async def is_met():
-            try:
-                return bool(await client.put("order", "paid"))
-            except PolicyUnmet:
-                return False
-
-        await wait_until(is_met, "a write meets the policy", TIMEOUT_S)
-    cluster.assert_linearizable()
-
-
 def test_a_failed_start_says_why_and_leaves_no_process():
     before = set(psutil.Process().children())
     with pytest.raises(ClusterError, match="no-such-flag"), LocalCluster(1, flags=["--no-such-flag"]):

@@ -58,7 +58,7 @@ SUITES: Final = {
         needs="fault-tools nginx",
     ),
     "faults": Suite(
-        tests="""soak/ lab/ process/minority/ process/test_sick_members process/test_bad_disks
+        tests="""partitions/ soak/ lab/ process/minority/ process/test_sick_members process/test_bad_disks
             process/test_faults process/test_bank""",
         sources="quorumlog_server/ kvstore/ raft/",
         needs="fault-tools",

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from tests.scheduling import BASIC_TESTS, part_of
+from tests.scheduling import BASIC_TESTS, needs_only_python, part_of
 from tests.suites.changed import digest_of_inputs, selected
 from tests.suites.table import SUITES, owner_of, suite_of
 from tests.support import ROOT
@@ -40,6 +40,24 @@ def test_a_suite_names_only_what_exists(name):
         assert any(ROOT.glob(f"{prefix}*")), prefix
     [installable] = re.findall(r"set -- (.*)", (ROOT / "tests/install-servers").read_text())
     assert set(suite.needs.split()) <= set(installable.split())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("tests/partitions -v", True),
+        ("./tests/process/test_faults.py::test_one tests/kvstore/mvcc", True),
+        ("tests/raft -k vote", True),
+        ("tests/process", False),
+        ("tests/partitions tests/cli/ui", False),
+        ("tests", False),
+        ("-k partition", False),
+        ("--rest", False),
+    ],
+)
+def test_basic_tests_install_nothing(arguments, expected, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    assert needs_only_python(arguments.split()) == expected
 
 
 def test_the_guide_for_contributors_shows_the_table():
