@@ -38,6 +38,8 @@ hypothesis.settings.register_profile("explore", max_examples=1000, derandomize=F
 
 # Tests start hundreds of processes. Without bytecode, each would compile all modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# As after `activate`. Otherwise the hints of commands would depend on how pytest was started.
+os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
 # They would configure the members that tests start.
 for _name in [name for name in os.environ if name.startswith("ETCD_")]:
     del os.environ[_name]

@@ -173,7 +173,7 @@ class PolicyUnmet(AppliedWithFault):
         self.ack = ack
 
     def _explain(self, reason: str) -> str:
-        return f"{reason}; it is applied, do not retry it"
+        return f"{reason}: the write is applied, but too few replicas are known to have it; do not retry it"
 
 
 class NothingWritten(Unavailable, _Executed):
@@ -204,9 +204,9 @@ def unavailable_if_unmet(consequence: str) -> Iterator[None]:
 def _describe_failure(text: str, code: str, endpoint: str) -> str:
     where = f" ({endpoint})" if endpoint else ""
     if code == "DEADLINE_EXCEEDED":
-        return f"{text}{where}, perhaps the cluster has no quorum"
+        return f"{text}{where}, perhaps no majority of the members can be reached"
     if text == "etcdserver: no leader":
-        return f"{text}{where}: no quorum, or an election is in progress"
+        return f"{text}{where}: that member cannot reach a majority, or an election is in progress"
     if RESPONSE_TOO_LARGE in text:
         return f"the response is larger than this client accepts: {text}{where}"
     if "larger than max" in text or text == _REQUEST_TOO_LARGE_TEXT:

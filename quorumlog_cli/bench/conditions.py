@@ -35,7 +35,12 @@ class Conditions:
         self._load_before = os.getloadavg()
         self._started = datetime.now(UTC)
         self._started_s = time.monotonic()
+        self._foreign_cpu_s = _foreign_cpu_s()
         self._disk = None if directory is None else _disk(directory)
+
+    def foreign_cores(self) -> float:
+        """Return how many cores other programs have kept busy so far. Call this when no node is running."""
+        return max(_foreign_cpu_s() - self._foreign_cpu_s, 0.0) / (time.monotonic() - self._started_s)
 
     def report(self) -> dict[str, Any]:
         return {
@@ -51,6 +56,22 @@ class Conditions:
             "interpreter": f"{platform.python_implementation()} {sys.version}",
             "versions": versions(),
         }
+
+
+def _foreign_cpu_s() -> float:
+    """Return the time for which our CPUs have been busy, less that of this process and its ended children.
+
+    Unlike the load average, this includes neither the benchmark nor what ran before it, such as setup.sh.
+    """
+    cpus = psutil.cpu_times(percpu=True)
+    usable = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else range(len(cpus))
+    busy_s = sum(
+        cpu.user + cpu.nice + cpu.system + getattr(cpu, "steal", 0.0)
+        for number, cpu in enumerate(cpus)
+        if number in usable
+    )
+    own = os.times()
+    return float(busy_s - own.user - own.system - own.children_user - own.children_system)
 
 
 def versions() -> dict[str, str | None]:

@@ -13,6 +13,8 @@ from quorumlog_server.compiled import local_remedy
 SCHEMA: Final = "quorumlog-bench-suite/1"
 GRPCIO_SLOWDOWN: Final = 5
 """How much lower the rate of puts is without the compiled modules. docs/benchmarks.md has the figures."""
+BUSY_SHARE: Final = 0.25
+"""The share of the CPUs that other programs may use. It leaves room for the kernel's work on our behalf."""
 
 _ROW: Final = "{:<13}  {:>9}  {:>10}  {:>16}  {:>7}  {:>7}  {:>6}  {:>13}"
 HEADER: Final = _ROW.format(
@@ -106,7 +108,8 @@ def _change(change: Change | None, number: str, unit: str = "") -> str:
 def notes(settings: Settings) -> Iterator[str]:
     """Yield the notes below the tables, which explain what was measured."""
     workloads = {step.workload for step in settings.steps}
-    yield "A put is acknowledged when a majority of the nodes has synced it to disk. Gets are linearizable."
+    yield "IN FLIGHT counts concurrent requests. P50 is the median latency, and P99 the 99th percentile."
+    yield "A put is acknowledged when a majority of the nodes has synced it to disk. A get is never stale."
     if "semi-sync put" in workloads:
         yield "A semi-sync put is acknowledged when every node has synced it."
     if "saga" in workloads:
@@ -146,6 +149,15 @@ def setup_warnings(conditions: dict[str, Any], why_grpcio: str | None) -> Iterat
         yield (
             f"gRPC runs on grpcio, not on the compiled ngrpc ({why_grpcio}). Under load, puts are about "
             f"{GRPCIO_SLOWDOWN} times slower. {local_remedy()}"
+        )
+
+
+def busy_warnings(foreign_cores: float, cores: int) -> Iterator[str]:
+    """Yield a warning if other programs have taken much of the machine."""
+    if foreign_cores > BUSY_SHARE * cores:
+        yield (
+            f"the machine is busy: other programs used {foreign_cores:.1f} of its {_plural(cores, 'core')}. "
+            "That lowers the figures, and hides differences. Run the benchmark again when it is idle"
         )
 
 

@@ -202,7 +202,8 @@ async def _run(settings: Settings, parent: Path, chart_file: Path | None, output
     show(*introduction, *report.warning_lines(setup_warnings), "")
     rows = await _measure(settings, parent, show)
     final = conditions.report()
-    run_warnings = list(report.run_warnings(settings, rows))
+    busy_warnings = report.busy_warnings(conditions.foreign_cores(), final["cores"])
+    run_warnings = [*busy_warnings, *report.run_warnings(settings, rows)]
     warnings = setup_warnings + run_warnings
     caveats = report.caveats(rows, run_warnings)
     show("", report.HEADER, *report.table(settings, rows), *report.differences(rows))

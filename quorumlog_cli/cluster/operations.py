@@ -1,7 +1,6 @@
 """The local cluster's commands. Each prints its result, and raises ClusterError on failure."""
 
 import os
-import shlex
 import shutil
 import signal
 import sys
@@ -17,6 +16,7 @@ from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT, 
 from quorumlog_cli.cluster.ports import check_ports
 from quorumlog_cli.cluster.record import Cluster, check_unused
 from quorumlog_cli.console.exits import UsageError, complain
+from quorumlog_cli.console.hints import shell_path
 from quorumlog_cli.console.output import Output
 from quorumlog_server.compiled import CONSEQUENCE, local_remedy
 from quorumlog_server.source_tree import SOURCE_TREE
@@ -80,7 +80,7 @@ def _resize_hint(cluster: Cluster, size: int) -> str:
 def _next_steps(cluster: Cluster, is_new: bool) -> Iterator[str]:
     url = cluster.nodes[0].coordinator_url
     yield f"The web page is at {url}/"
-    yield f"For a live view of the nodes and their logs: {cluster.program} ui"
+    yield f"It lists transactions. To watch the nodes and their logs instead: {cluster.program} ui"
     if cluster.port != FIRST_PORT:
         yield f"Commands need {PORT_VARIABLE}={cluster.port} in their environment"
     if cluster.coordinator_port != FIRST_COORDINATOR_PORT:
@@ -99,18 +99,14 @@ def _warn_if_slow(cluster: Cluster) -> None:
 
 def _restart_instructions(cluster: Cluster) -> str:
     """Return instructions for restarting with the current code. In a clone, only cluster.sh recompiles."""
-    program = cluster.program
-    if SOURCE_TREE is not None:
-        program = shlex.quote(str(SOURCE_TREE / "cluster.sh"))
-        with suppress(OSError):  # the working directory may be inaccessible
-            if SOURCE_TREE.samefile("."):
-                program = "./cluster.sh"
+    program = shell_path(SOURCE_TREE / "cluster.sh") if SOURCE_TREE else cluster.program
     return f"run `{program} stop`, then `{program} start`"
 
 
 def _client_command(cluster: Cluster) -> str:
     """Return the command that sends requests to this cluster."""
-    return "quorumlog" if cluster.port == FIRST_PORT else f"{cluster.program} ctl"
+    is_default = cluster.port == FIRST_PORT and cluster.program == "quorumlog cluster"
+    return "quorumlog" if is_default else f"{cluster.program} ctl"
 
 
 def _plan_cluster(cluster: Cluster, size: int | None) -> None:
@@ -255,8 +251,8 @@ def restart(cluster: Cluster, output: Output, node: Node) -> None:
     if not has_majority:
         _print(
             output,
-            f"{running} of {len(voting)} nodes are running, less than a majority: waiting for serializable "
-            "reads only",
+            f"{running} of {len(voting)} nodes are running, less than a majority: the cluster accepts no "
+            "writes until you start more",
         )
     wait_until_serving(cluster, [node], linearizable=has_majority and not has_faults(cluster, output))
     _print(output, f"{node.name} is serving at {node.client_url}")
@@ -388,8 +384,8 @@ def has_faults(cluster: Cluster, output: Output) -> bool:
         return False
     _print(
         output,
-        f"network faults are active ({cluster.program} faults), but a node starts without its own: "
-        "waiting for serializable reads only",
+        f"network faults are active, so some nodes may have no leader. `{cluster.program} faults` lists "
+        f"them, and `{cluster.program} heal` removes them",
     )
     return True
 

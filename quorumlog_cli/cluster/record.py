@@ -29,7 +29,7 @@ from quorumlog_server.environment import plain_setting, read_variable, unexpande
 from quorumlog_server.source_tree import SOURCE_TREE
 
 PROGRAM: Final = "./cluster.sh" if SOURCE_TREE else "quorumlog cluster"
-"""The command name to show in hints."""
+"""The command name to show in reports, which may be read on another machine."""
 LOCK_S: Final = 120
 
 
@@ -136,7 +136,8 @@ class Cluster:
 
 
 def program_name(program: str) -> str:
-    return program.removeprefix("./")
+    """Return the name with which the errors of `program` begin."""
+    return "quorumlog cluster" if program.endswith(" cluster") else "cluster.sh"
 
 
 def load(settings: Settings) -> Cluster:

@@ -219,12 +219,8 @@ def run_set(args: argparse.Namespace) -> Exit:
         is_met = await _wait_until_met(client, updated) if updated.is_on else None
         if output.is_json:
             output.json({**_settings_json(updated), "state": state, "met": is_met})
-        elif output.is_terminal:  # scripts may parse the single line below
-            output.text_lines(explain_policy(updated, state, is_met))
         else:
-            met = {None: "", True: "; met now", False: "; not met now"}[is_met]
-            state = state_for_people(state, updated.on_timeout)
-            output.line(f"{_policy_text(updated)}; {state}{met}" if updated.is_on else _policy_text(updated))
+            output.text_lines(explain_policy(updated, state, is_met))
 
     return run(args, action, is_write=True)
 
@@ -472,7 +468,7 @@ def explain_policy(settings: AckSettings, state: str, is_met: bool | None) -> It
     if settings.replicas:
         noun = "replicas" if settings.replicas > 1 else "replica"
         awaited.insert(0, f"{settings.replicas} {noun} besides the leader")
-    member = "A voter or learner" if settings.counts_learners else "A voter"
+    member = "A replica, even one without a vote," if settings.counts_learners else "A replica"
     stage = "has applied the write" if settings.stage == "applied" else "has the write on disk"
     yield f"Each write waits for {' and '.join(awaited)}. {member} counts once it {stage}."
     if settings.wait_point == "before_apply":
@@ -484,8 +480,8 @@ def explain_policy(settings: AckSettings, state: str, is_met: bool | None) -> It
         yield f"{when}, a majority is enough, until the policy has held for {settings.recover_hold_ms} ms."
     else:
         yield f"{when}, the client gets an error. That does not undo the write."
-    met = {None: "", True: ", and the policy is met now", False: ", and the policy is not met now"}[is_met]
-    yield f"The state is `{state_for_people(state, settings.on_timeout)}`{met}."
+    met = {None: "is set", True: "is met now", False: "is not met now"}[is_met]
+    yield f"The policy {met} (state: {state_for_people(state, settings.on_timeout)})."
 
 
 def _status_json(status: AckStatus) -> dict[str, Any]:

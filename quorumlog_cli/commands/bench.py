@@ -32,7 +32,7 @@ It never connects to a cluster of yours, which can keep running meanwhile.
 
 workloads:
   put            a write to one of 1,000 keys, acknowledged when a majority has synced it to disk
-  get            a linearizable read of one of these keys
+  get            a read of one of these keys, which is never stale (linearizable)
   semi-sync put  a put under an ack policy that waits for all members (see `quorumlog manual semi-sync`)
   saga           a distributed transaction of two steps, which call a service that does no work
 

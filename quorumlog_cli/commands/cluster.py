@@ -23,7 +23,9 @@ from quorumlog_cli.cluster.record import (
     resolve_node,
 )
 from quorumlog_cli.commands.demo import DEMOS
+from quorumlog_cli.console import hints
 from quorumlog_cli.console.arguments import count
+from quorumlog_cli.console.command_names import COMMAND_NAMES
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.login import add_login_options, credentials, login_arguments
 from quorumlog_cli.console.output import FORMATS, Output, OutputError
@@ -138,7 +140,8 @@ def _ctl(cluster: Cluster, _: Output, *arguments: str) -> int:
 
     os.environ["QUORUMLOG_ENDPOINTS"] = ",".join(node.client_url for node in cluster.nodes)
     os.environ["QUORUMLOG_COORDINATOR"] = ",".join(node.coordinator_url for node in cluster.nodes)
-    return main(arguments)
+    with hints.CLUSTER_PROGRAM.set(cluster.program):
+        return main(arguments)
 
 
 def _forward(name: str) -> Callable[..., int]:
@@ -368,7 +371,7 @@ def run_cluster(args: argparse.Namespace) -> int:
     name, *tail = ["help"] if args.help or not args.arguments else args.arguments
     if name == "status" and not tail and getattr(args, "output", None):  # `quorumlog -o json cluster status`
         tail = ["-o", args.output]
-    return main([name, *login_arguments(args), *tail], "quorumlog cluster")
+    return main([name, *login_arguments(args), *tail], f"{hints.program()} cluster")
 
 
 def main(arguments: Sequence[str], program: str) -> int:
@@ -459,8 +462,6 @@ def _load_cluster(settings: Settings, name: str) -> Cluster:
 def _find_command(name: str) -> Command:
     """Return the command with this name. Raises UsageError."""
     if name not in COMMANDS:
-        from quorumlog_cli.main import COMMAND_NAMES  # imported late: `main` imports this module
-
         hint = f": did you mean 'ctl {name}'?" if name in COMMAND_NAMES else did_you_mean(name, COMMANDS)
         raise UsageError(f"unknown command {name!r}{hint}")
     return COMMANDS[name]

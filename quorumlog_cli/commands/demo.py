@@ -14,11 +14,12 @@ cluster or a simulation, never your own cluster, and takes less than a minute.
 Distributed transactions:
   saga        runs an order across two services, kills the node that executes it, and lets another finish it
   3pc         shows in a model where two-phase and three-phase commit fail
-  patterns    compares the state in which 2PC, 3PC, XA, TCC, sagas and messages leave an order after a
-              failure, and writes an HTML page on which you choose what fails, and when
+  patterns    compares what 2PC, 3PC, XA, TCC, sagas and messages do to an order during a failure and
+              afterwards, and writes an HTML page on which you choose what fails, and when
 
 The Raft log. These show which nodes serve and which refuse, and write an HTML report with a timeline:
-  partition   partitions five nodes into two and three, with the leader in the minority
+  partition   partitions five nodes into two and three, with the leader in the minority, while clients
+              write, transfer money and place orders
   failover    kills the leader under load
   semisync    requires every replica to acknowledge each write (semi-sync), and then kills one
 """
@@ -65,7 +66,7 @@ def add_arguments(subparsers: Any) -> None:
         type=int,
         choices=range(1, 5),
         help="when the failure happens: after the order service (1), stock (2) or payment (3) has done its "
-        "part, or when the order service has learned that all are prepared (4)",
+        "part, or when all three have agreed, but only the order service has been told (4)",
     )
     add_global_options(parser, with_defaults=False, uses_endpoints=False)
     parser.set_defaults(run=run_demo)
@@ -73,11 +74,14 @@ def add_arguments(subparsers: Any) -> None:
 
 def run_demo(args: argparse.Namespace) -> int:
     from quorumlog_cli.demo.commit_protocols import Fault
-    from quorumlog_cli.demo.run import run, run_patterns
+    from quorumlog_cli.demo.run import DEFAULT_FAULT, run, run_patterns
 
-    if args.name == "patterns":
-        fault = Fault("cut" if args.cut else "crash", args.cut or args.kill or "coordinator", args.step or 3)
-        return run_patterns(fault, args.report, as_json=args.output in JSON_FORMATS)
+    fault = None
     if args.kill or args.cut or args.step:
+        node = args.cut or args.kill or DEFAULT_FAULT.node
+        fault = Fault("cut" if args.cut else "crash", node, args.step or DEFAULT_FAULT.after)
+    if args.name == "patterns":
+        return run_patterns(fault, args.report, as_json=args.output in JSON_FORMATS)
+    if fault:
         raise UsageError(f"--kill, --cut and --step belong to `demo patterns`, not to `demo {args.name}`")
     return run(args.name, args.report, is_short=args.short)

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any
 from ngrpc.tls.credentials import channel_credentials
 from quorumlog_cli.commands.wal import inspect
 from quorumlog_cli.console.arguments import add_command, tls_files
-from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.exits import Exit, UsageError, complain, without_etcd_prefix
+from quorumlog_cli.console.hints import pasteable
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally, with_client
+from quorumlog_server.member_names import with_names
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from kvstore.client import Client
     from quorumlog_cli.doctor.findings import Finding
@@ -73,7 +75,7 @@ def _examine_directory(args: argparse.Namespace) -> Exit:
         raise UsageError("--tolerance needs a running cluster: leave out DIR")
     findings = diagnose(inspect(args.dir))
     print_status = print_locally(
-        args, lambda output: _show(output, findings, _DIR_OK), default_output="table"
+        args, lambda output: _show(output, findings, _DIR_OK, {}), default_output="table"
     )
     return print_status if print_status != Exit.OK else _exit_status(findings)
 
@@ -99,10 +101,10 @@ async def _examine_cluster(args: argparse.Namespace, client: Client, output: Out
                 {"findings": _as_json(findings), "tolerance": asdict(tolerance) if tolerance else None}
             )
         else:
-            _show(output, findings, _CLUSTER_OK)
+            _show(output, findings, _CLUSTER_OK, state.names)
             output.text_lines(_tolerance_notes(tolerance))
         return status
-    _show(output, findings, _CLUSTER_OK)
+    _show(output, findings, _CLUSTER_OK, state.names)
     output.flush()
     # Scripts compare standard output with "all is well", and cron mails whatever else is printed.
     if not output.is_json and (status != Exit.OK or (sys.stderr is not None and sys.stderr.isatty())):
@@ -146,7 +148,9 @@ def _as_json(findings: Sequence[Finding]) -> list[dict[str, object]]:
     ]
 
 
-def _show(output: Output, findings: Sequence[Finding], healthy_message: str) -> None:
+def _show(
+    output: Output, findings: Sequence[Finding], healthy_message: str, names: Mapping[int, str]
+) -> None:
     if output.is_json:
         output.json(_as_json(findings))
         return
@@ -155,7 +159,8 @@ def _show(output: Output, findings: Sequence[Finding], healthy_message: str) -> 
     for number, finding in enumerate(findings):
         if number:
             output.line("")
-        output.line(f"{finding.where}: {finding.what}" if finding.where else finding.what)
-        output.line(f"    {finding.advice}")
+        what = f"{finding.where}: {finding.what}" if finding.where else finding.what
+        output.line(pasteable(with_names(without_etcd_prefix(what), names)))
+        output.line(pasteable(f"    {finding.advice}"))
         if finding.section:
-            output.line(f'    See "{finding.section.heading}" in {finding.section.command}.')
+            output.line(pasteable(f'    See "{finding.section.heading}" in {finding.section.command}.'))

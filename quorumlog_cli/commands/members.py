@@ -14,6 +14,7 @@ from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import run, with_client
 from quorumlog_server.environment import stray_part
+from quorumlog_server.member_names import with_names
 
 if TYPE_CHECKING:
     from kvstore.client import Client, Member, MemberAddResult, MemberListResult
@@ -234,7 +235,9 @@ async def run_move_leader(args: argparse.Namespace, client: Client, output: Outp
     members = (await client.member_list()).members
     target = _resolve_member(members, args.member)
     old = await _transfer_leadership(client, members, target)
-    output.result(f"leadership moved from {old:x} to {target:x}", json={"from": old, "to": target})
+    change = f"stays with {old:x}" if old == target else f"moved from {old:x} to {target:x}"
+    names = {member.member_id: member.name for member in members}
+    output.result(with_names(f"leadership {change}", names), json={"from": old, "to": target})
 
 
 async def _transfer_leadership(client: Client, members: Iterable[Member], target: int) -> int:

@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from quorumlog._text.printable import printable
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.arguments import add_command, add_group
-from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.exits import Exit, complain, without_etcd_prefix
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import with_client
 
 if TYPE_CHECKING:
-    from kvstore.client import Client, ClientError, MemberStatus
+    from kvstore.client import Client, ClientError, Member, MemberStatus
 
 _STATUS_HELP = """\
 Ask every endpoint for its own view, and print a row for each: member id, version of etcd's API, role, Raft
 term, highest applied index, revision, size of the store on disk, and release of quorumlog ("-" for etcd).
 If an endpoint does not answer, its row has the reason.
-The table also has the storage format. Below it, a line on standard error says why the leader last changed.
+The table also has the storage format and the member's name. Below it, standard error says why the leader last
+changed, and whether some members were not asked.
 
 Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
 """
@@ -61,16 +63,23 @@ def add_arguments(subparsers: Any) -> None:
 @with_client(is_write=False, default_output="table")
 async def run_status(args: argparse.Namespace, client: Client, output: Output) -> Exit:
     from kvstore.client import ClientError
-    from quorumlog_cli.member_status import query_endpoints, query_members
+    from quorumlog_cli.member_status import list_members, query_endpoints, query_members
 
-    answers = (await query_members(client))[0] if args.cluster else await query_endpoints(client)
+    answers, members = await query_members(client) if args.cluster else (await query_endpoints(client), ())
     if output.is_json:
         output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
     elif output.is_table:
-        _status_table(output, answers)
-        if reason := _leader_reason(answers):
-            output.flush()
+        if not args.cluster:
+            with suppress(ClientError):  # the table is of use without names, too
+                members = await list_members(client, answers)
+        _status_table(output, answers, members)
+        output.flush()
+        if reason := _leader_reason(answers, members):
             print(printable(reason), file=sys.stderr)
+        if not args.cluster and (asked := _count_asked(answers)) < len(members):
+            complain(
+                "quorumlog status", f"asked only {asked} of {len(members)} members; add --cluster to ask all"
+            )
     else:
         for endpoint, answer in answers.items():
             output.line(", ".join(_status_cells(endpoint, answer)))
@@ -98,23 +107,50 @@ _STATUS_HEADER = (
     "SIZE",
     "RELEASE",
     "FORMAT",
+    "NAME",
     "NOTE",
 )
 
 
-def _status_table(output: Output, answers: Mapping[str, MemberStatus | ClientError]) -> None:
+def _status_table(
+    output: Output, answers: Mapping[str, MemberStatus | ClientError], members: Sequence[Member]
+) -> None:
     from kvstore.client import MemberStatus
 
     rows = []
     for endpoint, answer in answers.items():
         *cells, note = _status_cells(endpoint, answer)
         storage_format = answer.storage_format if isinstance(answer, MemberStatus) else 0
-        rows.append((*cells, str(storage_format or "-"), note))
+        name = _name_at(endpoint, answer, members)
+        rows.append((*cells, str(storage_format or "-"), name, without_etcd_prefix(note)))
     width = len(_STATUS_HEADER) if any(row[-1] for row in rows) else len(_STATUS_HEADER) - 1
     output.table(_STATUS_HEADER[:width], [row[:width] for row in rows])
 
 
-def _leader_reason(answers: Mapping[str, MemberStatus | ClientError]) -> str | None:
+def _name_at(endpoint: str, answer: MemberStatus | ClientError, members: Sequence[Member]) -> str:
+    """Return the name of the member that answered, or else of the one that advertises this endpoint."""
+    from kvstore.client import MemberStatus
+
+    if isinstance(answer, MemberStatus):
+        found = [member for member in members if member.member_id == answer.header.member_id]
+    else:
+        address = endpoint.rpartition("://")[2]
+        found = [
+            member for member in members if any(url.endswith(f"://{address}") for url in member.client_urls)
+        ]
+    return (found[0].name if len(found) == 1 else "") or "-"
+
+
+def _count_asked(answers: Mapping[str, MemberStatus | ClientError]) -> int:
+    """Return the number of members that were asked. Several endpoints may lead to the same one."""
+    from kvstore.client import MemberStatus
+
+    return len({a.header.member_id if isinstance(a, MemberStatus) else e for e, a in answers.items()})
+
+
+def _leader_reason(
+    answers: Mapping[str, MemberStatus | ClientError], members: Sequence[Member]
+) -> str | None:
     """Explain why the latest known leader was elected; None if no endpoint reports a reason."""
     from kvstore.client import MemberStatus
 
@@ -122,7 +158,11 @@ def _leader_reason(answers: Mapping[str, MemberStatus | ClientError]) -> str | N
     if not statuses:
         return None
     newest = max(statuses, key=lambda answer: answer.raft_term)
-    return f"{newest.leader:x} leads term {newest.raft_term} because {newest.leader_reason}"
+    name = next((member.name for member in members if member.member_id == newest.leader), "")
+    return (
+        f"{name or f'{newest.leader:x}'} is the leader. It called the election of term {newest.raft_term} "
+        f"because {newest.leader_reason}"
+    )
 
 
 def _status_cells(endpoint: str, answer: MemberStatus | ClientError) -> tuple[str, ...]:

@@ -68,6 +68,13 @@ class Parser(argparse.ArgumentParser):
         kwargs.setdefault("formatter_class", _Formatter)
         super().__init__(*args, **kwargs)
 
+    def format_help(self) -> str:
+        """List the command's own options before those that all commands share."""
+        self._action_groups.sort(key=lambda group: group.title == GLOBAL_OPTIONS_TITLE)
+        if (last := self._action_groups[-1]).title == GLOBAL_OPTIONS_TITLE:
+            self._actions.sort(key=lambda action: action in last._group_actions)
+        return super().format_help()
+
     def error(self, message: str) -> NoReturn:
         complain(self.prog, f"{message} (try '{self.prog} --help')")
         raise SystemExit(int(Exit.USAGE))

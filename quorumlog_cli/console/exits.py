@@ -13,6 +13,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
 from quorumlog._text.printable import printable
+from quorumlog_cli.console.hints import pasteable
 
 if TYPE_CHECKING:
     from kvstore.client import ClientError
@@ -51,14 +52,19 @@ exit status:
   4  outcome unknown: a write was sent, and may or may not be applied
   5  the answer is no (only with --fail-if-missing, --fail-if-false, --fail-if-silent, lock --wait)
   6  the request succeeded, but a later step failed (e.g. the output could not be written)
-  7  committed, but the ack policy was not met in time, or that is unknown: do not retry the write
-  8  as 5, but the ack policy was not met, so a failover could change the answer (txn --fail-if-false)
+  7  the write is applied, but too few replicas are known to have it (semi-sync): do not retry it
+  8  a comparison failed (txn --fail-if-false), on data that too few replicas have: it could still be lost
   130 interrupted, 141 the output was closed by its reader
 """
 
 
 class UsageError(Exception):
     """An argument is invalid, or an input cannot be read. The message is one line for the user."""
+
+
+def without_etcd_prefix(text: str) -> str:
+    """Return a server's error for people. Its prefix is for etcd's clients, which match on the text."""
+    return text.replace("etcdserver: ", "")
 
 
 def complain(command: str, text: str) -> None:
@@ -68,6 +74,7 @@ def complain(command: str, text: str) -> None:
 
         text = redact(text)
     if sys.stderr is not None:
+        text = pasteable(without_etcd_prefix(text))
         try:
             print(printable(f"{command}: {text}"), file=sys.stderr, flush=True)
         except OSError:

@@ -24,6 +24,7 @@ from quorumlog_cli.demo.record import CallRecord, Kind, Outcome, Recording, Role
 from quorumlog_cli.history.rpc import Rpc, record_outcome
 
 KEYS = 12
+KEY_PREFIX = b"key-"
 THINK_TIMES_S: dict[Kind, float] = {"write": 0.04, "read": 0.08, "stale read": 0.12}
 """Each client's pause after a response. This keeps the total at a few hundred calls per second, which leaves
 the CPUs to the nodes even on a small machine."""
@@ -177,7 +178,7 @@ class Clients:
         return Range(key, serializable=kind == "stale read")
 
     def _key(self, number: int) -> bytes:
-        return b"%skey-%02d" % (self._prefix, number % KEYS)
+        return b"%s%s%02d" % (self._prefix, KEY_PREFIX, number % KEYS)
 
     async def _pause(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):

@@ -18,10 +18,12 @@ import grpc.aio
 from kvstore.checking.history import Mark, Put, Range
 from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
+from kvstore.client import prefix_range
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import wait_until
-from quorumlog_cli.demo.clients import KEYS, Clients, is_reported_applied
+from quorumlog_cli.demo.clients import KEY_PREFIX, KEYS, Clients, is_reported_applied
+from quorumlog_cli.demo.other_writers import add_other_writers
 from quorumlog_cli.demo.record import Absence, Cut, Moment, Recording, Section, Table
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.history.rpc import Rpc, read_past_changes
@@ -150,11 +152,11 @@ async def check(harness: Harness) -> bool:
 
 
 async def _final_read(harness: Harness) -> int:
-    """Read all keys as an additional client. Return the revision."""
+    """Read the keys of the clients as an additional client. Return the revision."""
     async with Rpc(harness.members[0].endpoint) as rpc:
         process = harness.clients.new_process()
         harness.clients.deadline_s = CHECK_TIMEOUT_S
-        operation = await harness.clients.call(rpc, 0, process, Range(b"\0", b"\0"))
+        operation = await harness.clients.call(rpc, 0, process, Range(*prefix_range(KEY_PREFIX)))
     if operation.outcome != "ok":
         raise ClusterError(f"the last read failed: {operation.error}")
     return operation.revision
@@ -178,7 +180,7 @@ async def _check_equality(harness: Harness) -> bool:
             rows.append((member.name, f"{(await rpc.hash_kv(revision)).hash:08x}"))
     is_equal = len({hashed for _, hashed in rows}) == 1
     summary = "all nodes have the same data" if is_equal else "the nodes DIFFER"
-    harness.screen.result(f"{summary}: hash of everything at revision {revision:,}", passed=is_equal)
+    harness.screen.result(f"{summary} (compared by a hash of everything they store)", passed=is_equal)
     harness.recording.sections.append(
         Section(
             "Do all nodes have the same data?",
@@ -194,6 +196,8 @@ async def _check_equality(harness: Harness) -> bool:
 
 async def _check_history(harness: Harness) -> bool:
     history = harness.clients.history
+    calls = len(history.operations)
+    await add_other_writers(harness.clients, harness.members[0].endpoint, CHECK_TIMEOUT_S)
     async with Rpc(harness.members[0].endpoint) as rpc:
         records = await read_past_changes(rpc, missing_revisions(history.operations))
     try:
@@ -218,16 +222,21 @@ async def _check_history(harness: Harness) -> bool:
         violations.append(Violation("told-and-missing", "a write reported as committed is missing"))
     is_correct = not violations
     paragraphs: tuple[str, ...] = (
-        f"{len(history.operations):,} calls on {KEYS} keys were recorded with their times, and checked "
+        f"{calls:,} calls on {KEYS} keys were recorded with their times, and checked "
         "afterwards. They are linearizable: there is an order of all calls consistent with their timing "
         "and with every answer. No acknowledged write is missing, and no refused one took effect.",
     )
     paragraphs += describe_failed_writes(unmet=unmet, unknown=unknown)
+    if others := len(history.operations) - calls:
+        paragraphs += (
+            f"Transfers and orders made {others:,} more changes, to other keys. The history file has them "
+            "under the node name `other`, as the store recorded them.",
+        )
     if violations:
         paragraphs = tuple(str(violation) for violation in violations[:VIOLATIONS_SHOWN])
-    summary = "the history is linearizable, and nothing that was acknowledged is lost"
+    summary = "every answer was correct (linearizable), and no acknowledged write is lost"
     summary = summary if is_correct else f"the history is WRONG: {violations[0].kind}"
-    harness.screen.result(f"{summary} ({len(history.operations):,} calls checked)", passed=is_correct)
+    harness.screen.result(f"{summary} ({calls:,} calls checked)", passed=is_correct)
     harness.recording.sections.append(Section("Was every answer correct?", paragraphs))
     return is_correct
 

@@ -29,7 +29,7 @@ STEPS: Final = {
     1: "order has done its part",
     2: "order and stock have done their parts",
     3: "all three have done their parts",
-    4: "order has learned that all are prepared",
+    4: "all three have agreed, but only order has been told",
 }
 """The points at which a fault can start, keyed by the number of service operations so far. Sagas and messages
 finish after three, because the services need not be notified of a decision."""
@@ -52,8 +52,17 @@ class Outcome(NamedTuple):
     @property
     def verdict(self) -> Verdict:
         """Return the worst state visible to others, during the fault or permanently."""
-        if 0 < _count_done(self.end) < len(self.end):
-            return "torn"
+        return "torn" if self.afterwards == "torn" else self.meanwhile
+
+    @property
+    def afterwards(self) -> Verdict:
+        """Return the final state of the order."""
+        done = _count_done(self.end)
+        return "done" if done == len(self.end) else "torn" if done else "undone"
+
+    @property
+    def meanwhile(self) -> Verdict:
+        """Return the worst state visible to others while the fault lasts."""
         visible = {part.has for part in self.during if part.trouble != "down"}
         if "locked" in visible:
             return "locked"
@@ -61,7 +70,7 @@ class Outcome(NamedTuple):
             return "half done"
         if "reserved" in visible:
             return "reserved"
-        return "done" if _count_done(self.end) else "undone"
+        return "done" if _count_done(self.during) else "undone"
 
 
 def _count_done(parts: Parts) -> int:

@@ -1,16 +1,25 @@
-"""`demo partition`: splits five nodes into two and three, with the leader in the minority."""
+"""`demo partition`: splits five nodes into two and three, with the leader in the minority.
+
+Clients write and read at every node. Meanwhile `bank` moves money, and `orders` has sagas under way.
+"""
 
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 
+from kvstore.client import ClientError
 from kvstore.pb import rpc_pb2
+from quorumlog import TransactionError
+from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.cluster.temporary import wait_until
+from quorumlog_cli.demo.bank import Bank
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
+from quorumlog_cli.demo.orders import Orders
 from quorumlog_cli.demo.record import (
     CallRecord,
+    Claim,
     Figure,
     Recording,
     Section,
@@ -61,37 +70,51 @@ async def run_partition(screen: Screen, times: Times) -> Recording:
     recording = Recording("partition", "A network partition", NODES)
     subtitle = "five nodes, split into two and three"
     async with running_harness(recording, screen, times, subtitle) as harness:
-        await _scenario(harness)
+        bank = Bank(harness.members, harness.clients.now_s, timeout_s=times.deadline_s)
+        orders = Orders(harness.members)
+        try:
+            async with orders.open(), bank.open():
+                await _scenario(harness, bank, orders)
+        except (ClientError, TransactionError) as error:
+            raise ClusterError(str(error)) from error
     return recording
 
 
-async def _scenario(harness: Harness) -> None:
+async def _scenario(harness: Harness, bank: Bank, orders: Orders) -> None:
     screen, clients, recording, times = harness.screen, harness.clients, harness.recording, harness.times
     observed = Observations()
     await harness.move_leader(LEADER)
     screen.say(
-        "n1 leads. At each node there are three clients: one writes, one reads (linearizable: never stale), "
-        "and one reads that node's own data (serializable: may be stale). A write is acknowledged when three "
-        "of the five nodes have it on disk."
+        "n1 leads. At each node, one client writes, one reads the latest data, and one reads that node's own "
+        "copy, which may be stale. A fourth moves money between accounts, in transactions. A write is "
+        "acknowledged when three of the five nodes have it on disk."
     )
     clients.start()
+    bank.start()
     await harness.watch(times.before_s)
+
+    screen.say(
+        "Each node accepts two orders. An order is a saga: it has reserved stock, and awaits its payment."
+    )
+    await orders.place()
 
     screen.say(
         "Now the network is partitioned: n1 and n2 on one side, n3, n4 and n5 on the other. All processes "
         "keep running, and all clients reach their node, but nothing passes between the sides. The leader n1 "
         f"is in the minority and does not know it yet, so its clients continue to write. {BURST} more writes "
-        "are sent to n1 at once, to leave uncommitted entries in its log."
+        "are sent to n1 at once, which it stores but cannot confirm."
     )
     await harness.partition(MINORITY, MAJORITY)
     # Time the cut from its completion: a write may still be acknowledged while it is being applied.
     observed.cut_s = clients.now_s()
     harness.mark("cut: n1 n2 | n3 n4 n5", is_fault=True)
     harness.begin_cut(MINORITY, MAJORITY)
+    orders.release_payments()
     burst = asyncio.create_task(clients.write_burst(LEADER, BURST))
     await harness.watch(times.fault_s)
     # On a busy machine, or after a split vote, the election may outlast the phase.
     await clients.wait_acknowledged(since_s=observed.cut_s, at=[harness.name(i) for i in MAJORITY])
+    await bank.wait_confirmed(since_s=observed.cut_s, at=[harness.name(i) for i in MAJORITY])
     await burst
     observed.tail = await _uncommitted_entries(harness)
     observed.stale = await _stale_read_revisions(harness)
@@ -103,12 +126,17 @@ async def _scenario(harness: Harness) -> None:
     observed.healed_s = clients.now_s()
     harness.mark("healed")
     await harness.watch(times.after_s)
+    await bank.stop()
     await harness.stop_clients()
     await _reread_log(harness, observed)
+    minority = [harness.name(index) for index in MINORITY]
+    claims = [*await bank.claims(minority, (observed.cut_s, observed.heal_begun_s)), await orders.claim()]
     is_correct = await check(harness)
-    recording.passed = _summarize(harness, observed) and is_correct
+    is_available = _summarize(harness, observed)
+    is_correct = report_claims(recording, screen, claims) and is_correct
+    recording.passed = is_available and is_correct
     end = (
-        "all five have the same data, and no acknowledged write is lost"
+        "all five have the same data, no write or money is lost, and each order has ended once"
         if is_correct
         else "a check FAILED: see below"
     )
@@ -184,8 +212,8 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
     )
     replaced = observed.replaced_indexes()
     screen.result(
-        f"{len(replaced)} entries in the log of n1 never reached a majority. The new leader has overwritten "
-        "them with its own",
+        f"{len(replaced)} entries in the log of n1 never reached a majority, and were never acknowledged. "
+        "The new leader has overwritten them with its own",
         passed=bool(replaced),
     )
     recording.sections.insert(0, tail_section(observed))
@@ -204,6 +232,15 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
         ),
     ]
     return is_guarantee_met and bool(replaced)
+
+
+def report_claims(recording: Recording, screen: Screen, claims: Sequence[Claim]) -> bool:
+    """Print what became of the transactions, add it to the recording, and return whether all claims hold."""
+    for claim in claims:
+        screen.result(claim.text, passed=claim.holds)
+    points = tuple(("Yes" if claim.holds else "NO", claim.text) for claim in claims)
+    recording.sections.insert(0, Section("Did the transactions survive?", points=points))
+    return all(claim.holds for claim in claims)
 
 
 def format_recovery_time(

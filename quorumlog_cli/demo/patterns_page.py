@@ -12,21 +12,31 @@ from quorumlog_cli.demo.shop import SERVICES, Progress
 from quorumlog_cli.demo.style import STYLE
 
 _FAULT_VERBS: Final[Mapping[FaultKind, str]] = {"crash": "dies", "cut": "is cut off"}
-_MOMENTS: Final = ("it breaks", "still broken", "repaired")
+_MOMENTS: Final = ("when it breaks", "during the fault", "afterwards")
+ENDINGS: Final[Mapping[Verdict, str]] = {"done": "completed", "undone": "cancelled", "torn": "INCONSISTENT"}
 _NOT_DONE: Final = ("nothing", "undone", "reserved", "locked")
 _VERDICTS: Final[Mapping[Verdict, tuple[str, str, Callable[[Outcome], str]]]] = {
     "torn": (
         "Inconsistent",
         "bad",
-        lambda run: f"permanently: {_names(run.end, 'done')} did it, {_names(run.end, *_NOT_DONE)} did not",
+        lambda run: (
+            f"permanently: {services_with(run.end, 'done')} did it, "
+            f"{services_with(run.end, *_NOT_DONE)} did not"
+        ),
     ),
-    "locked": ("Locked", "bad", lambda run: f"until the repair: {_names(run.during, 'locked')}"),
+    "locked": ("Locked", "bad", lambda run: f"until the repair: {services_with(run.during, 'locked')}"),
     "half done": (
         "Half done",
         "so-so",
-        lambda run: f"others see no {_names(run.during, *_NOT_DONE)} until the repair",
+        lambda run: (
+            f"no {services_with(run.during, *_NOT_DONE)} until the repair, then {ENDINGS[run.afterwards]}"
+        ),
     ),
-    "reserved": ("Reserved", "so-so", lambda run: f"until the repair: {_names(run.during, 'reserved')}"),
+    "reserved": (
+        "Reserved",
+        "so-so",
+        lambda run: f"until the repair: {services_with(run.during, 'reserved')}",
+    ),
     "undone": ("Cancelled", "fine", lambda _: "the customer may order again"),
     "done": ("Done", "good", lambda _: "without waiting for the repair"),
 }
@@ -163,7 +173,9 @@ def _choices(chosen: Fault) -> str:
 
 def _fault_table(fault: Fault, outcomes: Sequence[Outcome]) -> str:
     rows = "\n".join(_row(*pair) for pair in zip(PATTERNS, outcomes, strict=True))
-    head = "".join(f'<th scope="col">{title}</th>' for title in ("pattern", *_MOMENTS, "so the order is"))
+    head = "".join(
+        f'<th scope="col">{title}</th>' for title in ("pattern", *_MOMENTS, "the worst that others saw")
+    )
     return (
         f'<table class="scene {_fault_id(fault)} {_step_id(fault)}">'
         f"<caption>{escape(describe_fault(fault))}</caption>\n"
@@ -195,6 +207,6 @@ def _parts(parts: Parts) -> str:
     return f'<ul class="parts">{"".join(items)}</ul>'
 
 
-def _names(parts: Parts, *states: Progress) -> str:
+def services_with(parts: Parts, *states: Progress) -> str:
     names = [name for name, part in zip(SERVICES, parts, strict=True) if part.has in states]
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))

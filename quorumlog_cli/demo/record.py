@@ -86,6 +86,13 @@ class Figure(NamedTuple):
     text: str
 
 
+class Claim(NamedTuple):
+    """A guarantee in plain words, with what was observed."""
+
+    text: str
+    holds: bool
+
+
 class Table(NamedTuple):
     head: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]

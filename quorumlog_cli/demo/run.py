@@ -5,9 +5,7 @@ The exit status is 0 if every guarantee held, 1 if not, 2 if the report cannot b
 """
 
 import asyncio
-import contextlib
 import os
-import shlex
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -16,6 +14,7 @@ from typing import Final
 from kvstore.checking.history_file import save_history
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.console.exits import Exit, complain, drop_output
+from quorumlog_cli.console.hints import program, shell_path
 from quorumlog_cli.console.signals import interruptible
 from quorumlog_cli.demo import patterns
 from quorumlog_cli.demo.commit_protocols import Fault
@@ -36,6 +35,8 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "failover": run_failover,
     "semisync": run_semisync,
 }
+DEFAULT_FAULT: Final = Fault("crash", "coordinator", 3)
+"""The fault of `demo patterns -o json`, and the defaults for a fault that is given only in part."""
 
 
 def run(name: str, report_path: str | None, *, is_short: bool) -> int:
@@ -60,10 +61,10 @@ def run(name: str, report_path: str | None, *, is_short: bool) -> int:
     return _run_demo(lambda: _run_and_report(name, screen, times, report, history).passed)
 
 
-def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int:
-    """Show what each pattern leaves behind after this fault, and return the exit status."""
+def run_patterns(fault: Fault | None, report_path: str | None, *, as_json: bool) -> int:
+    """Compare the patterns under this fault, or else under a few typical ones. Return the exit status."""
     if as_json:
-        print(patterns.as_json(fault))
+        print(patterns.as_json(fault or DEFAULT_FAULT))
         return Exit.OK
     try:
         page = _report_path("patterns", report_path)
@@ -100,21 +101,11 @@ def _run_and_report(name: str, screen: Screen, times: Times, report: Path, histo
     save_history(recording.history, history)
     screen.title(f"{recording.headline}")
     screen.say(f"Open the report in a browser: {report}")
-    program = Path(sys.executable).with_name("quorumlog")
-    if not program.exists():  # scripts may be installed elsewhere
-        program = Path("quorumlog")
     screen.say(
         f"The history, with one request and its response per line: {history}. To check it yourself:",
-        command=shlex.join([_relative(program), "check-history", _relative(history)]),
+        command=f"{program()} check-history {shell_path(history.absolute())}",
     )
     return recording
-
-
-def _relative(path: Path) -> str:
-    """Return the path relative to the current directory, if it is inside that directory."""
-    with contextlib.suppress(ValueError):
-        return str(path.relative_to(Path.cwd()))
-    return str(path)
 
 
 class ReportNotWritable(Exception):

@@ -9,6 +9,8 @@ import textwrap
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Final, Literal, TextIO
 
+from quorumlog_cli.console.exits import without_etcd_prefix
+from quorumlog_cli.console.hints import pasteable
 from quorumlog_cli.demo.clients import counts
 from quorumlog_cli.demo.record import CallRecord, Outcome, Recording, format_duration
 
@@ -58,7 +60,7 @@ class Screen:
 
     def say(self, text: str, *, command: str = "") -> None:
         """Print a scenario step as a paragraph. `command` follows on one line, so that it can be copied."""
-        lines = _wrap(text, self._width() - 2)
+        lines = _wrap(pasteable(text), self._width() - 2)
         below = [f"    {command}", ""] if command else [""]
         self._print_above([f"> {lines[0]}", *(f"  {line}" for line in lines[1:]), *below])
 
@@ -169,6 +171,6 @@ def _error_texts(answer: CallRecord) -> list[str]:
     """Return alternative descriptions of an error, longest first. The report has the full text."""
     took = f"{answer.outcome} after {format_duration(answer.end_s - answer.begin_s)}"
     message = answer.message.partition(": ")[2] or answer.message  # without the code's name
-    plain = message.removeprefix("etcdserver: ")
-    variants = (message, plain, plain.partition(" (")[0], plain.partition(",")[0])
+    plain = without_etcd_prefix(message)
+    variants = (plain, plain.partition(" (")[0], plain.partition(",")[0])
     return [*(f"{took}: {variant}" for variant in variants), took, answer.outcome]

@@ -11,6 +11,7 @@ import grpc.aio
 from kvstore.pb import ack_pb2
 from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.cluster.temporary import wait_until
+from quorumlog_cli.console.hints import program
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
 from quorumlog_cli.demo.record import Column, Figure, Kind, Outcome, Recording, Span, count
 from quorumlog_cli.demo.screen import Screen
@@ -64,7 +65,7 @@ async def _scenario(harness: Harness) -> None:
     screen.say(
         "Now a semi-sync ack policy also requires both followers to acknowledge each write. If that takes "
         f"longer than {WAIT_MS} ms, the client is told that the write committed but the policy was not met.",
-        command=f"quorumlog ack set --replicas 2 --on-timeout fail --wait-timeout {WAIT_MS}ms",
+        command=f"{program()} ack set --replicas 2 --on-timeout fail --wait-timeout {WAIT_MS}ms",
     )
     settings = ack_pb2.AckSettings(
         replicas=2, wait_timeout_ms=WAIT_MS, recover_hold_ms=HOLD_MS, on_timeout=ack_pb2.FAIL
@@ -83,7 +84,7 @@ async def _scenario(harness: Harness) -> None:
     screen.say(
         "The alternative is to degrade: once a write times out, the cluster falls back to a majority. "
         "That change is recorded in the log, and every response reports it.",
-        command="quorumlog ack set --on-timeout degrade",
+        command=f"{program()} ack set --on-timeout degrade",
     )
     await _set_policy(harness, ack_pb2.AckSettings(on_timeout=ack_pb2.DEGRADE))
     phases.degrade_s = clients.now_s()
@@ -172,13 +173,14 @@ def summarize(recording: Recording, screen: Screen, phases: Phases, *, is_correc
     synced = writes("acknowledged", (phases.in_sync_s, float("inf")))
     is_fail_reported = writes("unmet", under_fail) > 0 and missing_errors == 0
     screen.result(
-        f"fail: {unmet:,} writes committed but returned `policy unmet`; {missing_errors} without that error",
+        f"with `--on-timeout fail`, {unmet:,} writes were stored without n3, and their clients got an error "
+        f"that says so. Clients that were not told: {missing_errors}",
         passed=is_fail_reported,
     )
     is_degrade_reported = writes("degraded", under_degrade) > 0 and missing_flags == 0
     screen.result(
-        f"degrade: {degraded:,} writes were acknowledged by a majority and flagged as degraded; "
-        f"{missing_flags} without that flag",
+        f"with `--on-timeout degrade`, {degraded:,} writes succeeded without n3, and their responses say so. "
+        f"Clients that were not told: {missing_flags}",
         passed=is_degrade_reported,
     )
     screen.result(f"n3 is back: {synced:,} writes were acknowledged by all three nodes", passed=synced > 0)

@@ -69,9 +69,9 @@ def find_tolerance(state: ClusterState) -> Tolerance | None:
 def describe_tolerance(tolerance: Tolerance) -> str:
     """Summarize the fault tolerance in one line."""
     line = f"with {', '.join(tolerance.down)} down, " if tolerance.down else ""
-    line += f"the majority {_describe(tolerance.majority)}"
+    line += _describe(tolerance.majority, "the majority", "stop the cluster")
     if tolerance.ack_policy is not None:
-        line += f"; the ack policy {_describe(tolerance.ack_policy)}"
+        line += "; " + _describe(tolerance.ack_policy, "the ack policy", "leave the ack policy unmet")
     for label, names in tolerance.unlabelled.items():
         line += f"; the {label} of {', '.join(names)} is unknown"
     return line
@@ -98,12 +98,12 @@ def _evaluate(membership: Membership, tolerance: Callable[[Set[int]], int]) -> S
     return SurvivedLosses(tolerance(frozenset()), survived)
 
 
-def _describe(losses: SurvivedLosses) -> str:
+def _describe(losses: SurvivedLosses, subject: str, consequence: str) -> str:
     count = losses.members
     if count < 0:
-        return "already has too few members"
+        return f"{subject} already has too few members"
     survived = [f"any {count} member{'s' if count > 1 else ''}"] if count else []
-    fatal = [] if count else ["1 member"]
+    fatal = [] if count else ["one more member"]
     for label, zones in losses.zones.items():
         if needed := [value for value, can_fail in zones.items() if not can_fail]:
             fatal.append(f"{label} {' or '.join(needed)}")
@@ -111,9 +111,9 @@ def _describe(losses: SurvivedLosses) -> str:
                 survived.append(f"{label} {' or '.join(others)}")
         else:
             survived.append(f"any 1 {label}")
-    clauses = [f"survives the loss of {' or of '.join(survived)}"] if survived else []
+    clauses = [f"{subject} survives the loss of {' or of '.join(survived)}"] if survived else []
     if fatal:
-        clauses.append(f"can fail with the loss of {' or of '.join(fatal)}")
+        clauses.append(f"losing {' or '.join(fatal)} can {consequence}")
     return ", but ".join(clauses)
 
 

@@ -12,14 +12,20 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Final
 
+from kvstore.errors import ApiError
+from kvstore.storage.errors import StateError
+from kvstore.store import Store
 from quorumlog._standard_error import DRAIN_S_MAX, finish_standard_error
+from quorumlog_server.log_lines import MEMBER_NAMES
 from quorumlog_server.member.member import Member
 from quorumlog_server.member.run import Host
+from quorumlog_server.monitoring.monitor import Monitor
 from quorumlog_server.settings.flags import ServeConfig
+from raft import DataDirectory, Node
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -102,6 +108,7 @@ class MemberProcess(Host):
         self._report_error = report_error
         self._member = Member(config, _host=self)
         self._is_signalled = False
+        self._name_refresh: asyncio.TimerHandle | None = None
         _null_device()  # shutdown needs it, and descriptors may have run out by then
 
     async def run(self) -> None:
@@ -121,6 +128,21 @@ class MemberProcess(Host):
         finally:
             watchdog.stop()
 
+    def on_opened(self, directory: DataDirectory) -> None:
+        MEMBER_NAMES.update({member_id: member.name for member_id, member in directory.members.items()})
+        MEMBER_NAMES[directory.identity.node_id] = self._config.name
+
+    def on_started(self, node: Node, monitor: Monitor) -> None:
+        self._refresh_names(monitor.context.store)
+
+    def _refresh_names(self, store: Store) -> None:
+        """Learn the names of members that join later. Any thread may log, but only this one may read."""
+        with suppress(ApiError, StateError):  # the state is lost or damaged, which the member reports
+            MEMBER_NAMES.update({i: each.name for i, each in store.published_members().items() if each.name})
+        self._name_refresh = asyncio.get_running_loop().call_later(
+            POLL_INTERVAL_S, self._refresh_names, store
+        )
+
     def on_ready(self) -> None:
         # Everything that exists now lives as long as the process, so the garbage collector can skip it.
         gc.collect()
@@ -129,6 +151,8 @@ class MemberProcess(Host):
         gc.set_threshold(10_000)
 
     def on_stopping(self) -> None:
+        if self._name_refresh is not None:
+            self._name_refresh.cancel()
         _force_exit_after(EXIT_TIMEOUT_S)
 
     def on_restart_pending(self) -> None:

@@ -60,10 +60,13 @@ def test_the_policy_can_be_set_shown_and_removed(server: LocalServer, endpoint: 
             endpoints=endpoint,
         )
     )
-    assert said == (
-        "1 replicas and zone=dr:1 and zone:2, persisted, after_apply, degrade after 700 ms, do not wait if "
-        "too few members are up, recover hold 5000 ms; sync; not met now\n"
-    )
+    assert said.splitlines() == [
+        "Each write waits for 1 replica besides the leader and the rule zone=dr:1 and the rule zone:2. A "
+        "replica counts once it has the write on disk.",
+        "After 700 ms, or at once if too few members are up, a majority is enough, until the policy has held "
+        "for 5000 ms.",
+        "The policy is not met now (state: sync).",
+    ]
     server.replica.ack_stats.counters.yes_tx = 41
     server.replica.ack_stats.counters.wait_histogram[:] = [1] * len(
         server.replica.ack_stats.counters.wait_histogram
@@ -78,25 +81,26 @@ def test_the_policy_can_be_set_shown_and_removed(server: LocalServer, endpoint: 
     found = json.loads(ok(quorumlog("ack", "show", "-o", "json", endpoints=endpoint)))
     assert found["policy"]["rules"] == ["zone=dr:1", "zone:2"] and found["state"] == "sync"
     assert found["counters"][endpoint]["yes_tx"] == 41 and not found["members"][0]["is_heard"]
-    assert ok(quorumlog("ack", "set", "--off", endpoints=endpoint)) == "off: a majority is enough\n"
-    assert "fail after 700 ms" in ok(quorumlog("ack", "set", "--replicas", "1", endpoints=endpoint))
+    assert ok(quorumlog("ack", "set", "--off", endpoints=endpoint)).startswith("The ack policy is off.")
+    assert "the client gets an error" in ok(quorumlog("ack", "set", "--replicas", "1", endpoints=endpoint))
+    assert "fail after 700 ms" in ok(quorumlog("ack", "show", endpoints=endpoint))
 
 
 def test_a_policy_is_explained_in_sentences() -> None:
     usual = AckSettings(replicas=2, wait_timeout_ms=3000, wait_no_replica=True)
     assert list(explain_policy(usual, "sync", True)) == [
-        "Each write waits for 2 replicas besides the leader. A voter counts once it has the write on disk.",
+        "Each write waits for 2 replicas besides the leader. A replica counts once it has the write on disk.",
         "After 3000 ms, the client gets an error. That does not undo the write.",
-        "The state is `sync`, and the policy is met now.",
+        "The policy is met now (state: sync).",
     ]
     other = AckSettings(
         replicas=1, stage="applied", on_timeout="degrade", wait_timeout_ms=700, recover_hold_ms=5000
     )
     assert list(explain_policy(other, "degraded", None)) == [
-        "Each write waits for 1 replica besides the leader. A voter counts once it has applied the write.",
+        "Each write waits for 1 replica besides the leader. A replica counts once it has applied the write.",
         "After 700 ms, or at once if too few members are up, a majority is enough, until the policy has held "
         "for 5000 ms.",
-        "The state is `degraded`.",
+        "The policy is set (state: degraded).",
     ]
 
 
@@ -125,12 +129,16 @@ def test_a_policy_that_is_met_is_said_to_be_when_it_is_set(server: LocalServer, 
     server.replica.acks = server.replica.acks._replace(
         members={i: MemberAcks(i, 90, 0, True) for i in server.replica.members}
     )
-    assert ok(quorumlog("ack", "set", "--replicas", "1", endpoints=endpoint)).endswith("; sync; met now\n")
+    assert ok(quorumlog("ack", "set", "--replicas", "1", endpoints=endpoint)).endswith(
+        "is met now (state: sync).\n"
+    )
     found = json.loads(ok(quorumlog("ack", "set", "--replicas", "1", "-o", "json", endpoints=endpoint)))
     assert found["met"] is True
     # A member that does not know the state of the others reports nothing about it.
     server.replica.acks = server.replica.acks._replace(members={})
-    assert ok(quorumlog("ack", "set", "--replicas", "1", endpoints=endpoint)).endswith("; sync\n")
+    assert ok(quorumlog("ack", "set", "--replicas", "1", endpoints=endpoint)).endswith(
+        "is set (state: sync).\n"
+    )
 
 
 def test_applied_indexes_are_shown_only_during_a_request_for_them(server: LocalServer, endpoint: str) -> None:

@@ -288,7 +288,7 @@ def test_status_names_the_nodes_with_older_code(
 
 @pytest.mark.parametrize(
     ("clone", "directory", "program"),
-    [("a clone", "a clone", "./cluster.sh"), ("a clone", "", "{}/a clone/cluster.sh"), (None, "", None)],
+    [("a clone", "a clone", "./cluster.sh"), ("a clone", "", "a clone/cluster.sh"), (None, "", None)],
 )
 def test_the_advice_after_an_update_names_the_command_that_compiles(
     tmp_path, monkeypatch, capsys, clone, directory, program
@@ -303,7 +303,7 @@ def test_the_advice_after_an_update_names_the_command_that_compiles(
     cluster.numbers = [1]
     operations.warn_if_stale(cluster)
     operations._warn_if_slow(cluster)
-    words = [program.format(tmp_path)] if program else ["quorumlog", "cluster"]
+    words = [program] if program else ["quorumlog", "cluster"]
     older, slow = capsys.readouterr().err.splitlines()
     for warning in (older, slow):
         commands = [shlex.split(each) for each in re.findall("`(.*?)`", warning)]

@@ -130,7 +130,7 @@ def test_leases(etcd: str, key: str) -> None:
     assert "lease" not in found and base64.b64decode(found["value"]) == b"v"
     assert_one_line(quorumlog("put", key, "v", "--lease", "1", endpoints=etcd), 1, "lease not found")
     missing = quorumlog("put", key + "x", "--ignore-value", endpoints=etcd)
-    assert_one_line(missing, 1, "etcdserver: key not found")
+    assert_one_line(missing, 1, "refused: key not found")
 
 
 def without_header(data: bytes | str) -> Any:
@@ -212,7 +212,7 @@ def test_txn_from_options(etcd: str, key: str) -> None:
     again = quorumlog("txn", *create, *reads, "--fail-if-false", endpoints=etcd)
     assert (again.status, again.text, again.stderr) == (5, f"FAILURE\n\n{key}\n\n1\n", "")
     doubled = quorumlog("txn", "--then", f"put {key} a", "--then", f"put {key} b", endpoints=etcd)
-    assert_one_line(doubled, 1, "etcdserver: duplicate key given in txn request")
+    assert_one_line(doubled, 1, "refused: duplicate key given in txn request")
 
 
 def test_tables(etcd: str, key: str) -> None:
@@ -261,6 +261,7 @@ def test_status(etcd: str) -> None:
         "SIZE",
         "RELEASE",
         "FORMAT",
+        "NAME",
     ]
     assert row.split()[0] == etcd and row.split()[2:4] == ["3.5.1", "leader"]
     (ours,) = json.loads(ok(quorumlog("status", "-o", "json", endpoints=etcd)))

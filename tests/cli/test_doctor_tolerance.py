@@ -15,7 +15,8 @@ from quorumlog_cli.main import main
 from tests.cli.observations import MEMBERS, seen
 
 TWO_ZONES = (AckRule("zone", "", 2),)
-SURVIVES, FAILS = "survives the loss of", "can fail with the loss of"
+SURVIVES, POLICY_SURVIVES = "the majority survives the loss of", "the ack policy survives the loss of"
+STOPS, UNMET = "can stop the cluster", "can leave the ack policy unmet"
 
 
 def facts(zones: str, down=(), learners=(), **settings) -> ClusterState:
@@ -37,33 +38,37 @@ def line(zones: str, **options) -> str:
 @pytest.mark.parametrize(
     ("zones", "expected"),
     [
-        ("-", f"{FAILS} 1 member"),
+        ("-", f"losing one more member {STOPS}"),
         ("----", f"{SURVIVES} any 1 member"),
         ("aabbc", f"{SURVIVES} any 2 members or of any 1 zone"),
-        ("aaabb", f"{SURVIVES} any 2 members or of zone b, but {FAILS} zone a"),
-        ("ab-", f"{SURVIVES} any 1 member, but {FAILS} zone a or b; the zone of n3 is unknown"),
+        ("aaabb", f"{SURVIVES} any 2 members or of zone b, but losing zone a {STOPS}"),
+        ("ab-", f"{SURVIVES} any 1 member, but losing zone a or b {STOPS}; the zone of n3 is unknown"),
     ],
 )
 def test_the_majority(zones, expected) -> None:
-    assert line(zones) == f"the majority {expected}"
+    assert line(zones) == expected
 
 
 @pytest.mark.parametrize(
     ("zones", "options", "expected"),
     [
-        ("aabbc", {"rules": TWO_ZONES}, f"{SURVIVES} any 2 members or of any 1 zone"),
-        ("aaabb", {"rules": TWO_ZONES}, f"{SURVIVES} any 1 member, but {FAILS} zone a or b"),
-        ("aab", {"rules": TWO_ZONES, "down": [3]}, "already has too few members"),
-        ("----", {"replicas": 2, "learners": [4]}, f"{FAILS} 1 member"),
-        ("----", {"replicas": 2, "learners": [4], "counts_learners": True}, f"{SURVIVES} any 1 member"),
+        ("aabbc", {"rules": TWO_ZONES}, f"{POLICY_SURVIVES} any 2 members or of any 1 zone"),
+        ("aaabb", {"rules": TWO_ZONES}, f"{POLICY_SURVIVES} any 1 member, but losing zone a or b {UNMET}"),
+        ("aab", {"rules": TWO_ZONES, "down": [3]}, "the ack policy already has too few members"),
+        ("----", {"replicas": 2, "learners": [4]}, f"losing one more member {UNMET}"),
+        (
+            "----",
+            {"replicas": 2, "learners": [4], "counts_learners": True},
+            f"{POLICY_SURVIVES} any 1 member",
+        ),
     ],
 )
 def test_the_ack_policy(zones, options, expected) -> None:
-    assert line(zones, **options).endswith(f"; the ack policy {expected}")
+    assert line(zones, **options).endswith(f"; {expected}")
 
 
 def test_members_that_are_down_are_lost_already() -> None:
-    expected = f"with n3 down, the majority {FAILS} 1 member"
+    expected = f"with n3 down, losing one more member {STOPS}"
     of_etcd = find_tolerance(ClusterState([seen(1), seen(2)], MEMBERS))
     assert line("---", down=[3]) == describe_tolerance(of_etcd) == expected
 

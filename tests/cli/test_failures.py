@@ -76,7 +76,7 @@ async def test_without_a_leader() -> None:
     async with ScriptedServer(failing("UNAVAILABLE", "etcdserver: no leader")) as server:
         put = await run("put", "k", "v", "--timeout", "1500ms", endpoints=server.endpoint)
         get = await run("get", "k", "--timeout", "1500ms", endpoints=server.endpoint)
-    assert_one_line(put, 3, "nothing was applied", "no leader", "no quorum, or an election")
+    assert_one_line(put, 3, "nothing was applied", "no leader", "cannot reach a majority")
     assert_one_line(get, 3, "no leader")
     assert "applied" not in get.stderr  # for a read, this word would only confuse
 
@@ -87,7 +87,7 @@ async def test_a_write_without_an_answer_has_an_unknown_outcome() -> None:
         get = await run("get", "k", "--timeout", "1500ms", endpoints=server.endpoint)
         assert server.calls.count("Put") == 1  # only reads are retried
     assert_one_line(put, 4, "outcome unknown", "no answer within 1.5 s", "may have been applied")
-    assert_one_line(get, 3, "no answer within 1.5 s", "no quorum")
+    assert_one_line(get, 3, "no answer within 1.5 s", "no majority")
 
 
 async def test_an_applied_write_with_a_fault() -> None:

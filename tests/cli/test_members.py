@@ -54,7 +54,7 @@ def test_a_learner_comes_and_goes(etcd: str) -> None:
     too_many = quorumlog(
         "member", "add", "x", "--peer-urls", "http://127.0.0.1:13", "--learner", endpoints=etcd
     )
-    assert_one_line(too_many, 1, "refused: etcdserver: too many learner members in cluster")
+    assert_one_line(too_many, 1, "refused: too many learner members in cluster")
     updated = quorumlog("member", "update", new_id, "--peer-urls", URL, "-o", "json", endpoints=etcd)
     ours = json.loads(ok(updated))["members"]
     printed = subprocess.run(
@@ -62,18 +62,18 @@ def test_a_learner_comes_and_goes(etcd: str) -> None:
     )
     assert ours == json.loads(printed.stdout)["members"]
     behind = quorumlog("member", "promote", new_id, endpoints=etcd)
-    assert_one_line(behind, 1, "refused: etcdserver: can only promote a learner member which is in sync")
+    assert_one_line(behind, 1, "refused: can only promote a learner member which is in sync")
     gone = ok(quorumlog("member", "remove", new_id, endpoints=etcd))
     assert gone.startswith(f"member {new_id} removed from cluster ")
 
 
 def test_what_is_refused(etcd: str) -> None:
     for words in (["remove", "5"], ["update", "5", "--peer-urls", URL], ["promote", "5"]):
-        assert_one_line(quorumlog("member", *words, endpoints=etcd), 1, "etcdserver: member not found")
+        assert_one_line(quorumlog("member", *words, endpoints=etcd), 1, "refused: member not found")
     bad = quorumlog("member", "add", "x", "--peer-urls", "nonsense", endpoints=etcd)
-    assert_one_line(bad, 1, "etcdserver: given member URLs are invalid")
+    assert_one_line(bad, 1, "refused: given member URLs are invalid")
     known = quorumlog("member", "promote", "n1", endpoints=etcd)
-    assert_one_line(known, 1, "etcdserver: can only promote a learner member")
+    assert_one_line(known, 1, "refused: can only promote a learner member")
     foreign = quorumlog("member", "replace", "n1", "x", "--peer-urls", URL, endpoints=etcd)
     assert_one_line(foreign, 1, "quorumlogpb.Cluster")
 
@@ -90,9 +90,9 @@ def test_bad_arguments(etcd: str) -> None:
 
 def test_moving_leadership_to_the_leader_succeeds(etcd: str) -> None:
     """etcd also reports success."""
-    assert ok(quorumlog("move-leader", "n1", endpoints=etcd)).startswith("leadership moved from ")
+    assert ok(quorumlog("move-leader", "n1", endpoints=etcd)).startswith("leadership stays with n1 (")
     refused = quorumlog("move-leader", "5", endpoints=etcd)
-    assert_one_line(refused, 1, "etcdserver: bad leader transferee")
+    assert_one_line(refused, 1, "refused: bad leader transferee")
 
 
 def test_a_member_is_replaced(server: LocalServer) -> None:
@@ -173,7 +173,10 @@ def test_status_of_all_members(server: LocalServer) -> None:
     server.run(publish_member(server.context, "b", ["http://127.0.0.1:9"]))
     server.replica.node_id = OWN
     endpoint = f"127.0.0.1:{server.port}"
-    assert len(ok(quorumlog("status", endpoints=endpoint)).splitlines()) == 2
+    one = quorumlog("status", endpoints=endpoint)
+    assert one.text.splitlines()[1].endswith(" one")
+    assert_one_line(one, 0, "asked only 1 of 3 members; add --cluster to ask all")
+    assert len(ok(quorumlog("status", "-o", "simple", endpoints=endpoint)).splitlines()) == 1
     outcome = quorumlog("status", "--cluster", endpoints=endpoint)
     _, own, other = outcome.text.splitlines()
     assert own.startswith(endpoint) and other.startswith("127.0.0.1:9 ")

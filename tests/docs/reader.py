@@ -126,7 +126,7 @@ class Reader:
 
 def _with_terminal(line: str) -> str:
     """Give a pseudo-terminal to the commands that word their output differently for a pipe."""
-    if line.startswith(("quorumlog ack set", "quorumlog ack show")):
+    if line.startswith("quorumlog ack show"):
         return f"script --quiet --return --command {shlex.quote(line)} /dev/null </dev/null"
     return line
 

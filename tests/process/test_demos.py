@@ -14,7 +14,7 @@ import pytest
 from kvstore.checking.history_file import read_history
 from quorumlog_cli.cluster.disk import scratch_directory
 from quorumlog_cli.history.rpc import Rpc
-from tests.support.cluster.cluster import wait_until
+from tests.support.cluster.cluster import run, wait_until
 
 COMMAND = (sys.executable, "-m", "quorumlog", "demo")
 RUN_TIMEOUT_S = 120.0
@@ -68,7 +68,7 @@ async def test_a_demonstration_runs_to_completion(name: str, tmp_path: Path) -> 
     assert err == b""
     assert "\x1b" not in text, "no terminal"
     assert "ok all nodes have the same data" in text
-    assert "ok the history is linearizable, and nothing that was acknowledged is lost" in text
+    assert "ok every answer was correct (linearizable), and no acknowledged write is lost" in text
     report = (tmp_path / "report.html").read_text(encoding="utf-8")
     with (tmp_path / "report.history.jsonl").open("rb") as file:
         history = read_history(file, file.name)
@@ -80,20 +80,23 @@ async def test_a_demonstration_runs_to_completion(name: str, tmp_path: Path) -> 
         assert unknown == in_table(report, "unknown") >= 8
         assert f"<p>{unknown} writes had an outcome that their clients could not know" in report
         assert "the minority acknowledged 0 writes" in text
+        for claim in "the total never changed", "the minority confirmed no transfer", "each order ended once":
+            assert f"ok {claim}" in text and f"<dt>Yes</dt><dd>{claim}" in report
         assert "The new leader has overwritten them with its own" in text
     elif name == "failover":
         assert "took over in term" in text
     else:
-        assert re.search(r"ok fail: [1-9][\d,]* writes committed but returned `policy unmet`; 0 wi", text)
-        told = r"ok degrade: [1-9][\d,]* writes were acknowledged by a majority and flagged as degraded; 0 wi"
-        assert re.search(told, text)
+        assert re.search(r"ok with `--on-timeout fail`, [1-9][\d,]* writes were stored without n3", text)
+        assert re.search(r"ok with `--on-timeout degrade`, [1-9][\d,]* writes succeeded without n3", text)
+        assert text.count("Clients that were not told: 0 ") == 2
         unmet = in_table(report, "unmet")
         assert f"With <code>fail</code>, {unmet} writes" in report and f"<p>{unmet} writes failed" in report
     assert "as promised" in report and "NOT as promised" not in report
     assert str(tmp_path) not in report, "nothing of the machine"
     (command,) = (line.split() for line in lines if " check-history " in line)
     assert command[1:] == ["check-history", str(tmp_path / "report.history.jsonl")]
-    assert Path(command[0]).absolute() == Path(sys.executable).with_name("quorumlog")
+    status, verdict, _ = await run(*command)
+    assert status == 0, verdict
     assert sorted(path.name for path in tmp_path.iterdir()) == ["report.history.jsonl", "report.html", "tmp"]
     assert not list((tmp_path / "tmp").iterdir()) and not nodes_in(tmp_path)
 

@@ -177,7 +177,7 @@ async def sender_stands_still(make_cluster: MakeCluster, stage: float) -> None:
     cluster.resume(sender)
     await verify_all(cluster, filler)
     sent = said.numbers(SENDS + r" (\d+)")
-    assert said.numbers(r"the state is that of entry (\d+) now") == [max(sent)]
+    assert said.numbers(r"caught up to log entry (\d+) by") == [max(sent)]
 
 
 @on_virtual_time

@@ -228,7 +228,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
             **await run.go(arguments),
             "revisions": run.judge.past.revision,
             "snapshots put in place": sum(
-                member.log_path.read_bytes().count(b"now, by a snapshot") for member in cluster.members
+                member.log_path.read_bytes().count(b"by a snapshot") for member in cluster.members
             ),
             **dict(sorted(run.told.counts.items())),
             **topology.counts,

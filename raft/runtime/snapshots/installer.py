@@ -242,7 +242,7 @@ class Installer(Plugin):
         self.is_lost = False
         self.installed_index = meta.index
         self._stats.snapshots_installed += 1
-        logger.info("the state is that of entry %d now, by a snapshot", meta.index)
+        logger.info("caught up to log entry %d by a snapshot", meta.index)
         self._applier.restored(meta.index)
         self._proposals.skipped(meta.term)
         if self._replaces_log:

@@ -2,17 +2,19 @@
 
 import asyncio
 import json
+import os
 import random
 import signal
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import pytest
 
-from quorumlog_cli.bench import chart, report, run
+from quorumlog_cli.bench import chart, conditions, report, run
 from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.plan import Settings, Step, Topology
@@ -223,6 +225,26 @@ def test_the_report_says_if_the_load_generator_was_the_bottleneck(
     one = result(driver=driver, nodes=nodes)
     assert line(one).endswith("*") == is_marked
     assert any("bottleneck" in note for note in report.caveats([row(one)], [])) == is_marked
+
+
+def test_a_busy_machine_is_a_warning() -> None:
+    assert not [*report.busy_warnings(0.3, 2), *report.busy_warnings(3, 16)]
+    (busy,) = report.busy_warnings(1.26, 2)
+    assert busy.startswith("the machine is busy: other programs used 1.3 of its 2 cores")
+
+
+def test_the_benchmarks_own_work_does_not_make_the_machine_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    def set_times(now_s: float, *, busy_s: float, own_s: float, nodes_s: float) -> None:
+        cpus = [SimpleNamespace(user=busy_s, nice=0, system=0)] * 4
+        monkeypatch.setattr(conditions.psutil, "cpu_times", lambda percpu: cpus)
+        monkeypatch.setattr(os, "times", lambda: os.times_result((own_s, 0, nodes_s, 0, 0)))
+        monkeypatch.setattr(conditions, "time", SimpleNamespace(monotonic=lambda: now_s))
+
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+    set_times(100, busy_s=50, own_s=1, nodes_s=0)
+    measured = conditions.Conditions(None)
+    set_times(110, busy_s=60, own_s=6, nodes_s=10)
+    assert measured.foreign_cores() == 0.5
 
 
 def test_each_reason_to_distrust_the_figures_is_a_warning() -> None:

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 from pathlib import Path
 
 import pytest
@@ -58,6 +59,26 @@ def test_what_can_be_chosen_is_there(capsys: pytest.CaptureFixture[str]) -> None
     assert "belong to `demo patterns`" in capsys.readouterr().err
 
 
+@pytest.mark.slow
+def test_the_default_tells_the_patterns_apart(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["demo", "patterns", "--report", str(tmp_path / "patterns.html")]) == 0
+    rows = [
+        re.split(" {2,}", line.strip()) for line in capsys.readouterr().out.splitlines() if "    " in line
+    ]
+    assert rows[:7] == [
+        ["PATTERN", "DURING THE FAULT", "AFTERWARDS"],
+        ["Two-phase commit", "blocked: stock locked", "cancelled"],
+        ["Three-phase commit", "cancelled", "cancelled"],
+        ["XA", "blocked: stock locked", "cancelled"],
+        ["TCC", "pending: stock reserved", "cancelled"],
+        ["Saga", "half done: only order and stock", "completed"],
+        ["Message", "half done: only order and stock", "completed"],
+    ]
+    assert rows[8] == ["Two-phase commit", "blocked: order, stock and payment locked", "cancelled"]
+    assert rows[10] == ["XA", "completed", "completed"]
+    assert rows[16] == ["Three-phase commit", "half done: only order", "INCONSISTENT: only order done"]
+
+
 @pytest.fixture
 def page(tmp_path: Path) -> Path:
     """The page with two faults. It begins with the first."""
@@ -80,7 +101,9 @@ async def test_the_page_shows_what_one_chooses(page: Path, tmp_path: Path) -> No
         assert "Locked\nuntil the repair: order, stock and payment" in shown and "Inconsistent" not in shown
         await browser.run("for (const id of ['cut-order', 'step-4']) document.getElementById(id).click()")
         shown = await browser.run("document.querySelector('main').innerText")
-        assert shown.startswith("The order service is cut off when order has learned that all are prepared")
+        assert shown.startswith(
+            "The order service is cut off when all three have agreed, but only order has been told"
+        )
         assert "Inconsistent\npermanently: order did it, stock and payment did not" in shown
         assert await browser.run("document.documentElement.scrollHeight") <= 1080, "one need not scroll"
         await browser.look(width=390, height=844)

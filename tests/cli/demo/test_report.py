@@ -409,7 +409,7 @@ def test_a_command_stays_whole() -> None:
 @pytest.mark.parametrize(
     ("columns", "words", "told"),
     [
-        (111, "ABORTED: etcdserver: no leader", "unmet after 0.6 s: etcdserver: no leader"),
+        (111, "ABORTED: etcdserver: no leader", "unmet after 0.6 s: no leader"),
         (111, UNMET_WORDS, "unmet after 0.6 s: committed, ack policy unmet"),
         (81, UNMET_WORDS, "unmet after 0.6 s: committed"),
         (70, UNMET_WORDS, "unmet after 0.6 s"),

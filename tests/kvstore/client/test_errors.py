@@ -49,7 +49,7 @@ def test_a_proxy_may_refuse_what_a_server_has_applied(code: str, text: str) -> N
 def test_errors_explain_themselves() -> None:
     assert str(of("UNAVAILABLE", "etcdserver: no leader")) == (
         "unavailable, nothing was applied: etcdserver: no leader (e): "
-        "no quorum, or an election is in progress"
+        "that member cannot reach a majority, or an election is in progress"
     )
     assert "applied" not in str(of("UNAVAILABLE", "etcdserver: no leader", is_write=False))
     assert str(of("INVALID_ARGUMENT")) == "refused: x (e)"

@@ -465,7 +465,7 @@ async def test_a_lock_is_not_said_to_be_taken_if_nobody_knows(endpoint: str, key
 
 async def test_a_lock_says_that_no_server_answers_in_time(key: str) -> None:
     async with ScriptedServer(never) as server, Client(server.endpoint) as client:
-        with pytest.raises(Unavailable, match=r"no answer within 0\.05 s, perhaps the cluster has no quorum"):
+        with pytest.raises(Unavailable, match=r"no answer within 0\.05 s, perhaps no majority"):
             async with client.lock(key, timeout_s=0.05):
                 pass
 
