@@ -4,7 +4,6 @@ With --crash, it dies at the worst moment: after an order has committed, and bef
 """
 
 import os
-import signal
 import sqlite3
 import sys
 from contextlib import closing
@@ -26,7 +25,7 @@ def connect() -> sqlite3.Connection:
 class CrashAfterCommit(sqlite3.Connection):
     def commit(self) -> None:
         super().commit()
-        os.kill(os.getpid(), signal.SIGKILL)
+        os._exit(137)  # at once and without cleanup, like kill -9
 
 
 def connect_and_crash() -> sqlite3.Connection:
