@@ -1,6 +1,7 @@
 """The errors with which the coordinator rejects requests."""
 
-from coordinator.transaction import Transaction, TransactionOutcome
+from coordinator.clashes import Clash
+from coordinator.transaction import CallKey, Transaction, TransactionOutcome
 from quorumlog._protocol.errors import Applied as Applied
 from quorumlog._protocol.errors import BadRequest as BadRequest
 from quorumlog._protocol.errors import Conflict as Conflict
@@ -35,12 +36,13 @@ class AlreadyDecided(Conflict):
         self.outcome = outcome
 
 
-def duplicate_work(call: str) -> Conflict:
-    """Return the refusal to mark a call as done by hand after it has succeeded without the operator."""
-    return Conflict(
-        f"{call} has meanwhile succeeded by itself, so it is not marked as done by hand. If you have done its"
-        " work, that is now a duplicate: undo yours"
-    )
+class Clashed(Conflict):
+    """A call cannot be marked as done by hand any more. The timeline records the claim and the clash."""
+
+    def __init__(self, key: CallKey, clash: Clash, name: str = "") -> None:
+        super().__init__(clash.describe(f"{key} ({name})" if name else key))
+        self.key = key
+        self.clash = clash
 
 
 class UndecidedAttempt(CoordinatorError):
@@ -103,6 +105,12 @@ class Unavailable(CoordinatorError):
 class StoreUnavailable(Unavailable):
     """The store did not respond in time, for example because it has no leader. The client's connection is
     closed, so that a load balancer can route the retry to another node."""
+
+
+def finished(transaction: Transaction) -> Conflict:
+    """Return the refusal to change a transaction that has ended."""
+    status = transaction.shown_status(needs_attention=False)
+    return Conflict(f"transaction {transaction.gid} is finished: {status}")
 
 
 def check_question(transaction: Transaction, question: Question) -> None:

@@ -4,11 +4,12 @@ The web page and `quorumlog tx` only display the result, which is the OpenAPI sc
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from coordinator.clashes import Clash
 from coordinator.coordinator import why_irreversible
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACKS
@@ -144,6 +145,17 @@ def committed(transaction: Transaction, steps: Sequence[Step] = ()) -> str | Non
         which = f", such as {_listed(names)}" if names else ""
         return f"some work may be committed{which}: do not repeat it under a new id"
     return "nothing: it is safe to repeat the work under a new id"
+
+
+def warnings(
+    transaction: Transaction, timeline: Sequence[Attempt], of_steps: Iterable[tuple[str, Clash]]
+) -> list[str]:
+    """Describe the work done by hand that is, or may be, a duplicate."""
+    clashes = [(str(key), call.clash) for key, call in transaction.calls.items() if call.clash]
+    noted = (Clash.from_note(entry.op) for entry in timeline if not entry.branch_id)
+    return [
+        clash.describe(call) for call, clash in dict.fromkeys([*clashes, *of_steps, *filter(None, noted)])
+    ]
 
 
 def _suspects(transaction: Transaction, steps: Sequence[Step]) -> Iterator[str]:
@@ -417,7 +429,7 @@ def _step_state(transaction: Transaction, key: CallKey, repairs: set[str]) -> st
     call = transaction.call(key)
     if call.status is CallStatus.SUCCEED:
         recorded = (state for how, state in _REPAIRS.items() if f"{how} {key}" in repairs)
-        return next(recorded, "") or _completed_state(transaction, key)
+        return _REPAIRS.get(call.repair) or next(recorded, "") or _completed_state(transaction, key)
     if call.status is CallStatus.FAILED and call.last_result is Result.REFUSED:
         return "refused"
     if call.is_running and not transaction.status.is_final:

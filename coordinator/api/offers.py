@@ -8,7 +8,7 @@ from coordinator.errors import Conflict
 from coordinator.models.message import CHECK_BACK
 from coordinator.reasons import Reason
 from coordinator.transaction import CallKey
-from coordinator.workflows.actions import failing_steps
+from coordinator.workflows.completions import failing_steps
 from coordinator.workflows.inspection import Inspection
 from quorumlog._protocol import holds
 from quorumlog._protocol.entries import REQUESTED_KINDS
@@ -20,8 +20,11 @@ def for_any_model(situation: Situation, repairable: Sequence[CallKey]) -> Iterat
         return
     yield "retry"
     if repairable:
-        yield from ("done", "redirect")
-    if any(key.op != CHECK_BACK.op for key in repairable):
+        yield "done"
+    idle = [key for key in repairable if not situation.transaction.call(key).is_running]
+    if idle:
+        yield "redirect"
+    if any(key.op != CHECK_BACK.op for key in idle):
         yield "skip"
     if not why_no_rollback(situation):
         yield "rollback"

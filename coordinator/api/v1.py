@@ -109,12 +109,12 @@ class V1:
     async def roll_back(self, request: Request) -> Response:
         gid, (reason, stage) = request.path_params["gid"], _reason_and_stage(request)
         await self._coordinator.roll_back(gid, request.caller, reason, if_stage=stage)
-        return await self._show_after_action(gid, request.scope)
+        return await self._show_after_action(request)
 
     async def stop(self, request: Request) -> Response:
         gid, (reason, stage) = request.path_params["gid"], _reason_and_stage(request)
         await self._coordinator.stop(gid, request.caller, reason, if_stage=stage)
-        return await self._show_after_action(gid, request.scope)
+        return await self._show_after_action(request)
 
     def _repair_handler(self, how: str) -> Handler:
         """Return the handler for one of the repairs. All need the step, such as 02/action, and a reason."""
@@ -142,7 +142,7 @@ class V1:
                     raise BadRequest(f"url: {error}") from None
             key, stage = CallKey(branch_id, op), params.text("if_stage")
             await self._coordinator.repair(gid, key, how, request.caller, reason, url, if_stage=stage)
-            return await self._show_after_action(gid, request.scope)
+            return await self._show_after_action(request)
 
         return repair
 
@@ -157,7 +157,7 @@ class V1:
                 " and the reason"
             )
         await self._coordinator.answer(gid, question, params.text("answer"), operator)
-        return await self._show_after_action(gid, request.scope)
+        return await self._show_after_action(request)
 
     async def purge(self, request: Request) -> Response:
         """Remove one page of finished transactions before their retention ends, and keep their ids."""
@@ -240,8 +240,15 @@ class V1:
     def _context(self, scope: Scope) -> views.Context:
         return ServiceView(self._coordinator) if scope.service else self._coordinator
 
-    async def _show_after_action(self, gid: str, scope: Scope) -> Response:
-        return answer(await self._details_after_action(gid, scope))
+    async def _show_after_action(self, request: Request) -> Response:
+        """Respond with the transaction, and with whether the action was needless. A request that is repeated
+        finds itself in the timeline, and gets its first answer."""
+        gid, name = request.path_params["gid"], request.path.rpartition("/")[2]
+        details = await self._details_after_action(gid, request.scope)
+        operator = Operator(request.caller, Params(request).text("reason")[:REASON_CHARACTERS_MAX])
+        timeline = await self._coordinator.timeline(gid)
+        own = (entry.op for entry in timeline if not entry.branch_id and entry.detail == operator.detail)
+        return answer(details | {"was_needless": all(op.partition(" ")[0] != name for op in own)})
 
     async def _details_after_action(self, gid: str, scope: Scope) -> views.Json:
         try:
@@ -271,6 +278,7 @@ class V1:
             with_payloads=with_payloads,
             with_calls=with_calls,
             expected=expected,
+            clashes=[(str(step.key), step.clash) for step in inspection.history.steps if step.clash],
             more_actions=offers.for_workflow(inspection),
         )
 

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from coordinator.api import explanations, offers
 from coordinator.api.explanations import Situation
+from coordinator.clashes import Clash
 from coordinator.coordinator import Coordinator, why_irreversible
 from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
@@ -253,12 +254,14 @@ def details(
     with_payloads: bool,
     with_calls: Transaction | None = None,
     expected: str = "",
+    clashes: Iterable[tuple[str, Clash]] = (),
     more_actions: Iterable[str] = (),
 ) -> Json:
     """Return the detailed view of a transaction: its summary, explanation, calls and timeline.
 
     For a workflow, `with_calls` is a copy whose steps are represented as calls, `expected` names the
-    event or message that the workflow is waiting for, and `more_actions` are those that its journal allows.
+    event or message that the workflow is waiting for, `clashes` are those of its steps, and `more_actions`
+    are those that its journal allows.
     """
     situation = _situation(transaction, context)
     awaited = dict.fromkeys(explanations.awaited_calls(transaction, situation.now))
@@ -291,7 +294,8 @@ def details(
     fields: Json = {
         **_summary(situation, context),
         "explanation": _explanation(situation, [*awaited], expected)
-        | _explained_steps(situation, transaction, timeline, repairable),
+        | _explained_steps(situation, transaction, timeline, repairable)
+        | {"warnings": explanations.warnings(transaction, timeline, clashes)},
         "actions": [] if context.state().is_paused else actions,
         "calls": calls,
         "timeline": [_attempt(attempt, secrets) for attempt in timeline],

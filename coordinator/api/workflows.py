@@ -16,11 +16,10 @@ from coordinator.api.routes import Route, Rule
 from coordinator.api.views import Json, rfc3339
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Conflict, Forbidden, IdTaken
-from coordinator.scope import Scope
 from coordinator.storage import encoding, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.transaction import CallKey, Operator
+from coordinator.transaction import CallKey, Operator, Transaction
 from coordinator.workflows.actions import Actions
 from coordinator.workflows.census import Census, FunctionLoad, LiveWorker
 from coordinator.workflows.requests import Start, Worker
@@ -178,7 +177,7 @@ class WorkflowActions:
     Values such as event data are sent as the JSON request body, which keeps them out of URLs and logs.
     """
 
-    def __init__(self, coordinator: Coordinator, show: Callable[[str, Scope], Awaitable[Response]]) -> None:
+    def __init__(self, coordinator: Coordinator, show: Callable[[Request], Awaitable[Response]]) -> None:
         """`show` renders the changed transaction as the response to each action."""
         self._coordinator = coordinator
         self._show = show
@@ -214,7 +213,11 @@ class WorkflowActions:
         result = _read_value(request)
         if op == "compensate" and result != "null":
             raise BadRequest("a compensation has no result")
-        return await self._act(request, params, lambda actions: actions.complete(CallKey(step, op), result))
+        return await self._act_as(
+            request,
+            params,
+            lambda found, by: self._coordinator.complete(found, CallKey(step, op), result, by),
+        )
 
     async def rerun(self, request: Request) -> Response:
         params = Params(request, ("step", *_ACTION_PARAMETERS))
@@ -230,15 +233,20 @@ class WorkflowActions:
     async def _act(
         self, request: Request, params: Params, act: Callable[[Actions], Awaitable[list[str]]]
     ) -> Response:
+        flows = self._coordinator.workflows
+        return await self._act_as(request, params, lambda found, by: act(Actions(flows, found, by)))
+
+    async def _act_as(
+        self, request: Request, params: Params, act: Callable[[Transaction, Operator], Awaitable[list[str]]]
+    ) -> Response:
         gid, reason = request.path_params["gid"], params.text("reason")[:REASON_CHARACTERS_MAX]
         operator = Operator(request.caller, reason, params.flag("dry_run"), params.text("if_stage"))
         if not (reason or operator.is_dry_run):
             raise BadRequest("a reason is required: it is recorded in the timeline")
-        transaction = await self._coordinator.existing(gid)
-        effects = await act(Actions(self._coordinator.workflows, transaction, operator))
+        effects = await act(await self._coordinator.existing(gid), operator)
         if operator.is_dry_run:
             return answer({"gid": gid, "effects": effects})
-        return await self._show(gid, request.scope)
+        return await self._show(request)
 
 
 def _read_name(params: Params, name: str) -> str:

@@ -119,6 +119,7 @@ class Calls:
         check_back, now_s = _check_back_url(transaction, key), asyncio.get_running_loop().time
         deadline_s = now_s() + timeout_s
         answer, is_from_other_address = await self._send(request, check_back if request.attempt > 1 else None)
+        was_sent = answer.was_sent
         if answer.was_stale and check_back is not None and (left_s := deadline_s - now_s()) > 0:
             # The connection was stale, which says nothing about the participant, so retry immediately.
             request = replace(request, timeout_s=left_s, needs_new_connection=True)
@@ -126,6 +127,7 @@ class Calls:
         answer.digest = request.digest
         self._deps.metrics.calls[answer.result] += 1
         slot.release(None if is_from_other_address else answer, timeout_s)
+        answer.was_sent |= was_sent
         return answer
 
     async def _send(self, request: Request, check_back: str | None) -> tuple[Answer, bool]:

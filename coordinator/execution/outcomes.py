@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from random import Random
 from typing import Final
 
+from coordinator.clashes import Clash
 from coordinator.execution import message_attempts, reused_ids
 from coordinator.models import Model
 from coordinator.reasons import Reason
@@ -98,6 +99,7 @@ def record(
     random: Random,
     detail: str,
     *,
+    was_sent: bool = True,
     is_unclear: bool = False,
     retry_after_s: float = 0.0,
 ) -> None:
@@ -109,6 +111,12 @@ def record(
         return
     call.running_since = None
     call.is_write_ahead = False
+    call.harmless += not was_sent or result is Result.REFUSED
+    if call.repair:  # done by hand during this attempt, which no outcome changes
+        if result is Result.DONE:
+            call.last_result, call.clash = result, Clash.DUPLICATE
+        call.update_clash()
+        return
     status = CallStatus.SUCCEED if result is Result.DONE else CallStatus.PREPARED
     refusal = Refusal.parse(detail) if result is Result.REFUSED else None
     is_reuse = refusal is not None and reused_ids.is_reuse(transaction, refusal)

@@ -4,16 +4,19 @@ skip        treat the call as not needed. A skipped action is not compensated in
 done        treat the call as done, because its work was done by hand. A rollback compensates it as usual
 redirect    send the call to another URL from now on
 answer      tell a compensation's barrier, which has no record of the action, to run or skip its work
+
+Unlike the others, `done` states a fact. It is accepted during an attempt too (`coordinator.clashes`).
 """
 
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from coordinator.errors import BadRequest, Conflict, NotFound, check_question, duplicate_work
+from coordinator.clashes import Clash
+from coordinator.errors import BadRequest, Clashed, Conflict, NotFound, check_question, finished
 from coordinator.execution.outcomes import clear_conflict
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
-from coordinator.transaction import Call, CallKey, CallStatus, Result, Transaction
+from coordinator.transaction import Call, CallKey, CallStatus, Effects, Operator, Result, Status, Transaction
 from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.missing_records import Question
 
@@ -32,9 +35,12 @@ def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
 
 
 def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
-    _finish(transaction, key, unix_ms).repair = "done"
+    call = _finish(transaction, key, unix_ms)
+    call.repair = "done"
+    if _is_work(transaction, key):
+        call.update_clash()
     if key.op in _ROLLBACK_OPS:
-        transaction.calls[key].last_result = Result.DONE  # unlike a skipped call, it has run
+        call.last_result = Result.DONE  # unlike a skipped call, it has run
 
 
 def redirect(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
@@ -67,33 +73,76 @@ def answer(transaction: Transaction, question: Question, choice: str, now: int) 
     return True
 
 
-def is_applied(transaction: Transaction, key: CallKey, how: str, url: str) -> bool:
+def is_applied(transaction: Transaction, key: CallKey, how: str, url: str, operator: Operator) -> bool:
     """Return whether this repair has been applied already, so that retrying the request is idempotent."""
-    return transaction.redirects.get(key) == url if how == "redirect" else transaction.call(key).repair == how
+    if how == "redirect":
+        return transaction.redirects.get(key) == url
+    call = transaction.call(key)
+    return call.repair == how and (how == "skip" or call.repaired_by == operator.digest)
 
 
 def repairable(transaction: Transaction, now: int) -> list[CallKey]:
-    """Return the calls for which `check` passes."""
+    """Return the awaited calls that accept a repair. One that is in flight accepts only `done`."""
     waiting = () if transaction.status.is_final else MODELS[transaction.model].next_calls(transaction, now)
-    return [key for key in waiting if not transaction.call(key).is_running]
+    return [key for key in waiting if key.op != CHECK_BACK.op or not transaction.call(key).is_running]
 
 
 def check(transaction: Transaction, key: CallKey, how: str, now: int) -> None:
-    """Raise NotFound or Conflict unless the transaction waits for this call."""
+    """Raise NotFound or Conflict unless a call accepts this repair."""
     call = transaction.call(key)
-    if transaction.is_done(key) and call.has_run and not call.repair:
-        if how == "done":
-            raise duplicate_work(str(key))
-        if how == "skip":
-            raise Conflict(f"{key} has meanwhile succeeded by itself, so it is not skipped: its work is done")
+    if how == "done" and key.op != CHECK_BACK.op:
+        if key in repairable(transaction, now) or _awaits_compensation(transaction, key):
+            return
+        if clash := _clash(transaction, key):
+            raise Clashed(key, clash)
+    if how == "skip" and transaction.is_done(key) and call.has_run and not call.repair:
+        raise Conflict(f"{key} has meanwhile succeeded by itself, so it is not skipped: its work is done")
     if transaction.status.is_final:
-        raise Conflict(f"transaction {transaction.gid} is finished: {transaction.status}")
+        raise finished(transaction)
     waiting = MODELS[transaction.model].next_calls(transaction, now)
     if key not in waiting:
         detail = f"it is waiting for {', '.join(map(str, waiting))}" if waiting else "no call is due now"
         raise NotFound(f"transaction {transaction.gid} is not waiting for {key}: {detail}")
     if call.is_running:
         raise Conflict(f"{key} is in flight. Try again after the current attempt fails")
+
+
+def note(transaction: Transaction, key: CallKey, clash: Clash) -> None:
+    """Record that a call was done by hand, although it cannot be marked as done any more."""
+    if (call := transaction.calls.get(key)) and call.clash is not Clash.DUPLICATE:
+        call.clash = clash
+    if transaction.status in (Status.ABORTING, Status.FAILED) and clash is Clash.TOO_LATE:
+        transaction.effects = Effects.UNEXPECTED  # so that nobody repeats it under a new id
+
+
+def _is_work(transaction: Transaction, key: CallKey) -> bool:
+    branch = transaction.branch(key.branch_id)
+    return branch is not None and key.op in branch.urls and not branch.is_check
+
+
+def _awaits_compensation(transaction: Transaction, key: CallKey) -> bool:
+    """Return whether a rollback has given up an action whose compensation can still learn that it is done."""
+    action, undo = transaction.call(key), transaction.call(CallKey(key.branch_id, "compensate"))
+    is_given_up = transaction.status is Status.ABORTING and key.op == "action" and action.was_made
+    return is_given_up and not (
+        action.status is CallStatus.SUCCEED or undo.status is CallStatus.SUCCEED or undo.may_have_run
+    )
+
+
+def _clash(transaction: Transaction, key: CallKey) -> Clash | None:
+    """Return the clash of work by hand with a call that is not awaited; None if that call was never due."""
+    call, branch = transaction.call(key), transaction.branch(key.branch_id)
+    if transaction.status.is_final and not transaction.branches:  # its records have been removed
+        return Clash.POSSIBLE
+    if branch is None or key.op not in branch.urls:
+        return None
+    if call.repair == "done":
+        return Clash.SECOND_OPERATOR
+    if call.status is CallStatus.SUCCEED and call.has_run:
+        return Clash.DUPLICATE
+    is_given_up = transaction.status in (Status.ABORTING, Status.FAILED) and key.op not in _ROLLBACK_OPS
+    has_ended = call.ended_unix_ms or call.status is CallStatus.FAILED
+    return Clash.TOO_LATE if is_given_up or has_ended or transaction.is_stopped else None
 
 
 def _finish(transaction: Transaction, key: CallKey, unix_ms: int) -> Call:

@@ -6,6 +6,7 @@ abbreviations of the attributes in `coordinator.transaction`. The exceptions are
     trouble    `Transaction.last_error`
     moved      `Transaction.redirects`
     ahead      `Call.is_write_ahead`
+    by         `Call.repaired_by`
     branches   in a state record: all branch ids, so that a reader can fetch their keys without a range scan
     listed     in a request record: the transaction was created with an entry in the model index
 
@@ -23,6 +24,7 @@ from typing import Any, Final
 
 import orjson
 
+from coordinator.clashes import Clash
 from coordinator.clocks.clock import Reading
 from coordinator.migrations import records as old_records
 from coordinator.storage.kv import Item
@@ -62,9 +64,9 @@ V_CALLS: Final = 6
 V_GRPC: Final = 8
 """An unfinished transaction with a gRPC method or a binary payload. It may have a call log. (7 is the version
 of packing.)"""
-V_ANSWER: Final = 9
+V_OPERATOR: Final = 9
 """A saga with a compensation for which an operator has answered a barrier's question, until that call is
-done. It may have a call log."""
+done. Or a call was done by hand, until its attempt in flight has ended. It may have a call log."""
 
 WORKFLOW: Final = "workflow"
 """The pseudo branch id under which the result of a whole workflow is stored."""
@@ -171,10 +173,9 @@ def _version(transaction: Transaction) -> int:
         return V_GRPC if transaction.uses_grpc() else V_WORKFLOW
     if transaction.status.is_final and not transaction.running():
         return V_PLAIN
-    if transaction.status is Status.ABORTING and any(
-        call.answer and call.status is CallStatus.PREPARED for _, call in transaction.unsettled_calls()
-    ):
-        return V_ANSWER
+    for _, call in transaction.unsettled_calls():
+        if (call.answer and call.status is CallStatus.PREPARED) or (call.repair and call.is_running):
+            return V_OPERATOR
     if transaction.cached(Transaction.uses_grpc):
         return V_GRPC
     return V_NEW_CALLS if _has_new_calls(transaction) else V_PLAIN
@@ -212,7 +213,11 @@ def _call_fields(call: Call) -> dict[str, Any]:
     if call.is_unclear:
         fields["unclear"] = True
     if call.repair:
-        fields["repair"] = call.repair
+        fields |= {"repair": call.repair, "by": call.repaired_by}
+    if call.harmless:
+        fields["harmless"] = call.harmless
+    if call.clash:
+        fields["clash"] = call.clash
     if call.question:
         fields |= {"question": call.question, "answer": call.answer}
     return fields
@@ -406,6 +411,9 @@ def _decode_call(fields: Mapping[str, Any]) -> Call:
         fields.get("repair", ""),
         fields.get("question", ""),
         fields.get("answer", ""),
+        fields.get("harmless", 0),
+        fields.get("by", ""),
+        Clash(fields["clash"]) if "clash" in fields else None,
     )
 
 

@@ -12,6 +12,7 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from coordinator.clashes import Clash
 from coordinator.cron import MISSED
 from coordinator.models import MODELS
 from coordinator.storage import encoding, keys, packing, tombstones
@@ -112,6 +113,9 @@ _CALL: Final = _object(
     repair=str,
     question=str,
     answer=str,
+    harmless=int,
+    by=str,
+    clash=_one_of([*Clash]),
 )
 _OPTIONS: Final = _object(
     {},

@@ -5,14 +5,14 @@ workflow's owner then executes the action. See design/workflows.md.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Final, NoReturn
 
-from coordinator.errors import Conflict, NotFound, check_question, duplicate_work
+from coordinator.errors import Clashed, Conflict, NotFound, check_question
 from coordinator.reasons import Reason
-from coordinator.storage import failures, journals, workflows
+from coordinator.storage import failures, journals, records, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Operator, Transaction
-from coordinator.workflows.history import History, Records, State, build_history, open_steps
+from coordinator.workflows.completions import LISTED_STEPS_MAX, Completion
+from coordinator.workflows.history import Records, build_history, open_steps
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.store import NotRunning, Workflow
 from quorumlog._protocol import holds, machine, missing_records
@@ -20,10 +20,8 @@ from quorumlog._protocol.entries import FORMAT_ANSWERS, Entry
 from quorumlog._protocol.machine import Decision
 from quorumlog._protocol.missing_records import Question
 from quorumlog._protocol.redaction import redact
-from quorumlog._protocol.rewinds import Rewind, find_step, without_void
+from quorumlog._protocol.rewinds import Rewind, without_void
 from quorumlog._protocol.state import Run
-
-LISTED_STEPS_MAX: Final = 20
 
 
 class Actions:
@@ -73,37 +71,38 @@ class Actions:
         return [(step.type, step.name) for step in steps if step.type in ("event", "message")]
 
     async def complete(self, step: CallKey, result: str) -> list[str]:
-        """Complete a failing step or compensation with a result. The step may also be identified by name."""
+        """Complete a step or compensation with a result. The step may also be identified by name."""
         kv, name = self._flows.deps.kv, ""
 
-        async def decide(workflow: Workflow) -> Decision:
+        async def choose(run: Run | None, entries: list[Entry], attention: str) -> Entry | None:
             nonlocal name
-            journal = without_void(await workflow.journal())
-            records = Records(entries=journal, failures=await failures.read(kv, self._gid))
-            failing = failing_steps(workflow.run, journal, build_history(records, {}, 0, has_ended=False))
-            try:
-                entry = find_step((each for each in failing if each.type == step.op), step.branch_id)
-            except NotFound:
-                entry = _find_repeated(journal, step, result) or _raise_not_failing(failing)
-            key, name = CallKey(entry.id, step.op), redact(entry.name)
-            if _find_completion(journal, key, result):
-                return Decision(workflow.run)
-            workflow.action = f"done {key}"
-            return machine.complete(workflow.run, *key, name, result, self._flows.now())
+            journal, timeline = without_void(entries), await records.timeline(kv, self._gid)
+            found = Records(entries=journal, failures=await failures.read(kv, self._gid))
+            history = build_history(found, {}, 0, has_ended=run is None)
+            completion = Completion(step, result, self._operator, run, journal, history, timeline)
+            entry, is_new = completion.decide(needs_attention=bool(attention))
+            name = redact(entry.name)
+            return entry if is_new else None
 
-        try:
-            await self._apply(decide, f"cannot complete {step}")
+        async def decide(workflow: Workflow) -> Decision:
+            attention = (await workflow.stored()).transaction.last_error
+            if not (entry := await choose(workflow.run, await workflow.journal(), attention)):
+                return Decision(workflow.run)
+            workflow.action = f"done {entry.id}/{step.op}"
+            return machine.complete(workflow.run, entry.id, step.op, name, result, self._flows.now())
+
+        try:  # `Completion` uses the stage only to find the step, since the work is done in any stage
+            await self._apply(decide, f"cannot complete {step}", self._operator._replace(if_stage=""))
         except NotRunning:
-            with TRANSLATING_ERRORS:
-                earlier = _find_repeated(without_void(await journals.read_all(kv, self._gid)), step, result)
-            if earlier is None:
+            try:
+                with TRANSLATING_ERRORS:
+                    await choose(None, await journals.read_all(kv, self._gid), "")
+            except NotFound:
                 raise Conflict(f"workflow {self._gid} has ended") from None
-            name = earlier.name
         label = "compensation" if step.op == "compensate" else "step"
         return [
             f"The {label} {name} is marked as done and will not be retried.",
-            "If a running attempt succeeds or is refused, its outcome takes precedence. After a success,"
-            " work that you have done by hand is a duplicate.",
+            "If a running attempt succeeds, its result is used, and work done by hand is a duplicate.",
         ]
 
     async def rerun(self, step: str) -> list[str]:
@@ -172,66 +171,23 @@ class Actions:
             raise Conflict(f"workflow {self._gid} has ended") from None
         return [effect]
 
-    async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], error_prefix: str) -> None:
+    async def _apply(
+        self,
+        decide: Callable[[Workflow], Awaitable[Decision]],
+        error_prefix: str,
+        operator: Operator | None = None,
+    ) -> None:
         async def decide_with_context(workflow: Workflow) -> Decision:
             try:
                 return await decide(workflow)
-            except NotRunning:
+            except NotRunning, Clashed:
                 raise
             except (Conflict, NotFound) as error:
                 raise type(error)(f"workflow {self._gid} {error_prefix}: {error}") from None
 
-        await self._flows.store.apply(self._service, self._gid, decide_with_context, self._operator)
-
-
-def failing_steps(run: Run, journal: Sequence[Entry], history: History) -> list[Entry]:
-    """Return a `complete` entry, without a result, for each failing step or compensation.
-
-    For a halted workflow, this includes the steps that it was about to execute.
-    """
-    is_halted = not run.process and (run.is_stopped or bool(run.tried))
-    states = (State.RETRYING, State.RUNNING) if is_halted else (State.RETRYING,)
-    op = "compensate" if run.is_aborting or run.rewinds_to else "action"
-    found = {
-        step.key.branch_id: step.name
-        for step in history.steps
-        if step.state in states and step.key.op == op and step.type != "order"
-    }
-    for entry in Rewind(journal, run.rewinds_to).to_undo() if is_halted and run.rewinds_to else ():
-        found[entry.id] = entry.undo
-    return [Entry("complete", step_id, op, name) for step_id, name in found.items()]
-
-
-def _find_completion(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:
-    """Return the latest request to complete a step, if it has this result."""
-    for entry in reversed(journal):
-        matches_step = step.branch_id in (entry.id, entry.name) and entry.type == step.op
-        if entry.kind == "complete" and matches_step:
-            return entry if entry.data == result else None
-    return None
-
-
-def _find_repeated(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:
-    """For a step that is not failing: return the earlier request to complete it with this result, if any.
-
-    Raises Conflict if the step has succeeded by itself instead.
-    """
-    earlier = _find_completion(journal, step, result)
-    kind = "undone" if step.op == "compensate" else "done"
-    for entry in reversed(journal):
-        if entry is earlier:
-            break
-        # The outcome of a completed step has no attempts.
-        if entry.kind == kind and entry.attempts and step.branch_id in (entry.id, entry.name):
-            # Steps may share a name. Since the earlier request, only one that has failed can be meant.
-            if earlier is None or (entry.id != earlier.id and entry.attempts > 1):
-                raise duplicate_work(f"{entry.id}/{step.op} ({redact(entry.name)})")
-    return earlier
-
-
-def _raise_not_failing(failing: Sequence[Entry]) -> NoReturn:
-    named = ", ".join(f"{step.id}/{step.type} ({redact(step.name)})" for step in failing[:LISTED_STEPS_MAX])
-    raise NotFound(f"the failing steps are {named}" if failing else "none of its steps is failing")
+        await self._flows.store.apply(
+            self._service, self._gid, decide_with_context, operator or self._operator
+        )
 
 
 def _describe(rewind: Rewind) -> Iterator[str]:

@@ -16,6 +16,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Final, NamedTuple
 
+from coordinator.clashes import Clash
 from coordinator.storage import workflows
 from coordinator.storage.failures import FUNCTION, Failure
 from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, Result, Transaction
@@ -47,6 +48,10 @@ class State(StrEnum):
         return self in (State.RUNNING, State.RETRYING, State.WAITING)
 
 
+_CLASHES: Final = {State.DONE: Clash.DUPLICATE, State.CANCELLED: Clash.POSSIBLE}
+"""By the state in which a step has ended without the result of the operator who has completed it."""
+
+
 @dataclass(slots=True)
 class Step:
     """A step, a wait or a compensation. Times are Unix time in milliseconds, and 0 if they are not known."""
@@ -75,6 +80,8 @@ class Step:
     child: str = ""
     """The id of the child workflow that the step runs."""
     is_done_by_hand: bool = False
+    clash: Clash | None = None
+    """If an operator has completed it: why that work may be a duplicate."""
     failures: list[Failure] = field(default_factory=list)
 
     @property
@@ -134,6 +141,8 @@ def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, h
         if step.state.is_open and (has_ended or (reader.is_aborting and step.key.op != "compensate")):
             is_working = not has_ended and step.state is State.RUNNING  # the rollback waits for it
             step.state = State.RUNNING if is_working else State.CANCELLED
+        if step.key in reader.completed and not step.is_done_by_hand:
+            step.clash = Clash.PENDING if step.state.is_open else _CLASHES.get(step.state, Clash.TOO_LATE)
     return History(steps, [*reader.children], reader.unreceived(), function_failures)
 
 
@@ -154,7 +163,7 @@ class _Reader:
         self._steps_by_branch: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
         """By branch prefix: the steps in its child branches, sorted by branch number."""
         self._closed: set[str] = set()
-        self._completed: set[CallKey] = set()
+        self.completed: set[CallKey] = set()
         """The steps that an operator has asked to complete."""
         self._timeouts: dict[str, int] = {}
         """The deadlines of the timers that belong to waits."""
@@ -211,7 +220,7 @@ class _Reader:
                 self.is_aborting = True
                 self._waits.clear()
             case "complete":
-                self._completed.add(CallKey(entry.id, entry.type))
+                self.completed.add(CallKey(entry.id, entry.type))
             case "rewound":
                 self._rewound_at = entry.at
 
@@ -310,7 +319,8 @@ class _Reader:
         step.state = State.DONE if kind == "undone" else State(kind)
         step.last_began, step.attempts = entry.began, entry.attempts or 1
         step.ended = max(step.last_began, entry.ended)
-        step.is_done_by_hand = step.key in self._completed and not entry.attempts
+        step.is_done_by_hand = step.key in self.completed and not entry.attempts
+        step.clash = Clash.POSSIBLE if step.is_done_by_hand and entry.unsure else None
         if kind == "done":
             step.result = data
         elif kind != "undone":
@@ -414,6 +424,7 @@ def _attempts(step: Step, *, is_hidden: bool) -> Iterator[Attempt]:
     began, reason = step.last_began or step.began, MASK if is_hidden else step.reason
     if step.state in (State.DONE, State.TIMED_OUT):
         detail = step.type if step.state is State.DONE else f"the {step.type} did not arrive in time"
+        detail = step.clash.describe(step.key) if step.clash else detail
         yield attempt(step.worker, began, step.ended, Result.DONE, detail)
     elif step.state is State.REFUSED:
         yield attempt(step.worker, began, step.ended, Result.REFUSED, reason)

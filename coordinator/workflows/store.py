@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from coordinator.clashes import Clash
 from coordinator.dependencies import Dependencies
 from coordinator.errors import Conflict, CoordinatorError, NotFound
 from coordinator.migrations.journals import conversion
@@ -20,7 +21,8 @@ from coordinator.storage.journals import parent_of
 from coordinator.storage.kv import KV, Item, Write, Writer, combined
 from coordinator.storage.records import Stored
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.transaction import Operator, Status, Transaction
+from coordinator.transaction import Attempt, Effects, Operator, Status, Transaction
+from coordinator.workflows.history import Records, build_history
 from coordinator.workflows.index import Index
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.slots import Slots
@@ -33,6 +35,8 @@ EMPTY_WRITE: Final = Write()
 
 OUTCOMES_BYTES_MAX: Final = 400_000
 """The approximate limit on the child outcomes that one write appends. The owner fetches the rest itself."""
+NOTES_MAX: Final = 20
+"""The most clashes that one write adds to the timeline. Each may take two of etcd's 128 operations."""
 NAMED_ENTRIES_MAX: Final = 32
 """For a longer journal, one range read is faster than a read for each position."""
 
@@ -268,7 +272,7 @@ class WorkflowStore:
     ) -> tuple[Write, Transaction | None]:
         """Return the complete write for a decision, and the updated transaction (None if it is unchanged)."""
         operator = operator if workflow.action else None
-        if decision.status is None and decision.attention is None and not operator:
+        if decision.status is None and decision.attention is None and not (operator or decision.is_rewound):
             return workflow.write_for(decision), None
         stored = await workflow.stored()
         transaction = stored.transaction
@@ -279,13 +283,38 @@ class WorkflowStore:
             seen.check_journal(workflow.gid, workflow.run, await workflow.journal())
         update_transaction(transaction, decision)
         transaction.updated_unix_ms = self._deps.unix_ms()
+        recorded = await self._keep_clashes(workflow, decision, transaction) if transaction.attempts else []
         if transaction.status.is_final:
             self._deps.finish(transaction)
-        recorded = [operator.record(workflow.action, transaction, self._deps.node)] if operator else []
+        recorded += [operator.record(workflow.action, transaction, self._deps.node)] if operator else []
         write = combined([workflow.write_for(decision), stored.update(recorded)])
         if transaction.status.is_final:
             write.record_keys = await workflow.record_keys()
         return write, transaction
+
+    async def _keep_clashes(
+        self, workflow: Workflow, decision: Decision, transaction: Transaction
+    ) -> list[Attempt]:
+        """Return entries for the timeline with the clashes of steps that were done by hand, if the decision
+        drops the journal that shows them. After a rollback, work that came too late remains."""
+        is_dropped = decision.is_rewound or decision.run.generation != workflow.run.generation
+        if not (is_dropped or decision.status is Status.FAILED):
+            return []
+        found = Records(
+            entries=[
+                *await workflow.journal(),
+                *(each for each in decision.entries if each.kind != "rewound"),
+            ],
+            failures=await failures.read(self._deps.kv, workflow.gid),
+        )
+        steps = build_history(found, {}, 0, has_ended=True).steps
+        if not is_dropped and any(step.clash is Clash.TOO_LATE for step in steps):
+            transaction.effects = Effects.UNEXPECTED
+        notes = [step.clash.note(step.key) for step in steps if step.clash and is_dropped]
+        return [
+            Operator("the coordinator").record(note, transaction, self._deps.node)
+            for note in notes[-NOTES_MAX:]
+        ]
 
 
 async def read_child_outcomes(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:

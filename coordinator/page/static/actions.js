@@ -17,7 +17,7 @@ export function showActions(transaction, story) {
   const has = (name) => actions.includes(name);
   $("actions").hidden = !actions.length;
   offer("retry", has("retry"), () => retry(transaction));
-  offer("repair", has("redirect"), () => repair(transaction));
+  offer("repair", has("done") && !runsIn, () => repair(transaction));
   offer("complete", has("done") && runsIn, () => actOnWorkflow(transaction, completeForm(failingSteps(story, runsIn))));
   offer("send", has("send"), () => actOnWorkflow(transaction, sendForm(story)));
   offer("rerun", has("rerun"), () => actOnWorkflow(transaction, rerunForm(story)));
@@ -51,7 +51,14 @@ async function actOnWorkflow(workflow, form) {
   const request = form.request();
   if (request.name === "rerun") await question({ title: `Run ${gid} again?`, text: await effectsOf(workflow, request), yes: "Undo and run again" });
   const answer = await change(workflow, request, reason.value);
-  return [form.outcome?.() ?? `${gid}: ${outcomeOf(request.name, answer)}.`, answer];
+  if (request.name === "done") return withWarnings(`${gid}: ${outcomeOf("done", answer)}.`, answer);
+  return [(!answer.was_needless && form.outcome?.()) || `${gid}: ${outcomeOf(request.name, answer)}.`, answer];
+}
+
+/** Report work that was done by hand, and whether it may be a duplicate. */
+function withWarnings(message, answer) {
+  const { warnings } = answer.explanation;
+  return [[message, ...warnings.map((each) => `${each}.`)].join(" "), answer, warnings.length ? "warn" : ""];
 }
 
 /** Release a workflow or accept a difference. What that does depends on why it has halted. */
@@ -76,7 +83,7 @@ const REPAIRS = {
 async function repair(transaction) {
   const waiting = transaction.explanation.steps.filter((step) => step.can_repair);
   const step = select("step", waiting.map(({ name, url }) => [name, `${name}: ${url}`]));
-  const how = select("how", Object.keys(REPAIRS).filter((name) => transaction.actions.includes(name)).map((name) => [name, REPAIRS[name][0]]));
+  const how = select("how", Object.entries(REPAIRS).map(([name, [choice]]) => [name, choice])); // an attempt may end meanwhile
   const url = input("url", { spellcheck: "false" });
   const reason = input("reason", { required: "" });
   const text = [labelled("Step", step), labelled("Repair", how), labelled("New URL", url), labelled("Reason", reason)];
@@ -85,7 +92,7 @@ async function repair(transaction) {
   await question({ title: `Repair a step of ${transaction.gid}`, text, yes: "Repair" });
   const query = { step: step.value, ...(how.value === "redirect" && { url: url.value }) };
   const answer = await change(transaction, { name: how.value, query }, reason.value);
-  return [`${step.value} ${REPAIRS[how.value][1]}.`, answer];
+  return withWarnings(`${step.value} ${REPAIRS[how.value][1]}${answer.was_needless ? " already" : ""}.`, answer);
 }
 
 function listOfSteps(lines, story) {
@@ -117,5 +124,5 @@ async function stop(transaction, story) {
     : transaction.explanation.left_standing.map(({ name, state, url }) => `${name} was ${state}: ${url}`);
   const text = [make("p", {}, meaning), ...listOfSteps(done, story)];
   const answer = await intervene(transaction, "stop", { title: `Stop ${gid} permanently?`, text, yes: "Force stop" });
-  return [`${gid} was stopped.`, answer];
+  return [`${gid} was ${outcomeOf("stop", answer)}.`, answer];
 }

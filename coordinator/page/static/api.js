@@ -72,7 +72,7 @@ async function request(path, options, timeoutMs) {
     if (answer.ok) return body;
     const wantsToken = answer.status === 401 && body.reason !== "no_token_file";
     const hint = answer.status === 403 && sent ? ". “Change token”, at the top, takes another one" : "";
-    if (!wantsToken) throw Object.assign(new Error(body.error + hint), { applied: body.applied, status: answer.status });
+    if (!wantsToken) throw Object.assign(new Error(body.error + hint), { applied: body.applied, reason: body.reason, status: answer.status });
     if (sent !== token) continue;
     await askToken(sent ? "This token is invalid." : "This node requires a token.");
   }

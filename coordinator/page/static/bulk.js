@@ -66,7 +66,9 @@ export async function actOn(targets, scope) {
 
   const results = await forEach(chosen, "Sent", async (target) => {
     const answer = await submit(target, request, { reason });
-    return { text: outcomeOf(request.name, answer), ack: answer.ack };
+    const warnings = request.name === "done" ? answer.explanation.warnings : [];
+    const text = [outcomeOf(request.name, answer), ...warnings].join("; ");
+    return { text, ack: answer.ack, isTrouble: answer.was_needless || warnings.length > 0 };
   });
   for (const { gid } of chosen) if (!results.has(gid)) results.set(gid, leftAlone("not tried, after an error"));
   const all = [...results.values()];

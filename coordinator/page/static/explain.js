@@ -30,6 +30,7 @@ export function statusBadges({ status, attention, explanation }) {
 
 const OUTCOMES = {
   rollback: "being rolled back",
+  stop: "stopped",
   send: "sent",
   done: "being completed",
   rerun: "going back to the step",
@@ -40,9 +41,10 @@ const OUTCOMES = {
 /** Say what has happened to a transaction, given the response to the action `name`. A worker or an executor may
  * have yet to carry the action out. */
 export function outcomeOf(name, answer) {
-  if (isOver(answer)) return answer.explanation.status;
+  if (name === "retry" && answer.is_retried && isOver(answer)) return answer.explanation.status;
   if (name === "retry") return answer.is_retried ? "being retried" : "left alone: none of its calls is in backoff";
-  return OUTCOMES[name];
+  const outcome = name === "rollback" && isOver(answer) ? answer.explanation.status : OUTCOMES[name];
+  return answer.was_needless ? `left alone: it was ${outcome} already` : outcome;
 }
 
 /** Return the warning that goes with the status of a transaction that has ended without success; or "". */

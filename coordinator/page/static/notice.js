@@ -29,7 +29,8 @@ export async function act(action) {
   } catch (error) {
     if (error instanceof Declined) return notify("");
     reload(); // some of it may have been done
-    notify(`${error.message.replace(/\.$/, "")}. ${APPLIED[error.applied] ?? ""}`.trim(), "bad");
+    const effect = error.reason === "clash" ? "Its history now says so." : APPLIED[error.applied];
+    notify(`${error.message.replace(/\.$/, "")}. ${effect ?? ""}`.trim(), "bad");
   }
 }
 

@@ -43,6 +43,7 @@ function showSummary(transaction, story) {
   const isOver = explain.isOver(transaction);
   fillFacts("summary", [
     ["Status", [explain.statusBadge(explanation.status), ` ${explanation.progress}`]],
+    ...explanation.warnings.map((warning) => ["By hand", urgent(warning)]),
     ["Attention", attention && urgent(explain.attentionReason(transaction))],
     ["Failure", !attention && explanation.failure && urgent(explanation.failure)],
     ["Committed", explanation.committed && (transaction.may_be_committed ? urgent(explanation.committed) : explanation.committed)],

@@ -186,8 +186,13 @@ class InterventionRun:
 
     def _result(self, transaction: Json) -> str:
         """Say what has happened to a transaction, in words that many share."""
+        if transaction.get("was_needless"):
+            return f"left alone: it was {self._effect(transaction)} already"
         if self._intervention is RETRY and not transaction["is_retried"]:
             return "left alone: none of its calls is in backoff"
+        return "; ".join([self._effect(transaction), *rendering.warnings(transaction)])
+
+    def _effect(self, transaction: Json) -> str:
         if self._intervention is ROLLBACK and rendering.has_ended(transaction):
             return rendering.shown_status(transaction)
         return self._intervention.result
@@ -213,7 +218,8 @@ class InterventionRun:
             elif self._output.is_json:
                 self._output.json(result)
             else:
-                self._output.line(f"{printable(gid)}: {self._describe(result)}")
+                text = self._result(result) if result.get("was_needless") else self._describe(result)
+                self._output.line(f"{printable(gid)}: {text}")
         return status
 
     def _act_on_matches(self, gids: Sequence[str]) -> Exit:

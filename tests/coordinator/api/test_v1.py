@@ -41,6 +41,8 @@ SUMMARY = {
     "stage": ANY,
     "attention": "",
     "is_held": False,
+    "is_blocked": False,
+    "failing_step": None,
     "waits_for": None,
     "runs_in": None,
     "tags": ["order 17"],

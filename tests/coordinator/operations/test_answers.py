@@ -87,7 +87,7 @@ async def test_an_answer_outlives_its_executor_and_is_hidden_from_one_that_would
         barriers.answers["compensate"] = [Result.UNREACHABLE]
         await world.client.answer("g", FIRST, "skip", ADA)
         await asyncio.sleep(1)
-        assert (version(), (await world.client.get("g")).attention()) == (encoding.V_ANSWER, "")
+        assert (version(), (await world.client.get("g")).attention()) == (encoding.V_OPERATOR, "")
         world.living.kill()
         world.leader = world.living
         barriers.answer, barriers.answers["compensate"] = answer, []

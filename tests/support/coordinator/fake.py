@@ -91,7 +91,7 @@ def step(name: str, state: str, attempts: int, url: str, *, can_repair: bool = F
 
 def explanation(status: str = "running", **fields: Any) -> dict[str, Any]:
     texts = ("progress", "failure", "what_to_do", "committed", "no_rollback")
-    lists = {name: [] for name in ("steps", "compensations", "left_standing")}
+    lists = {name: [] for name in ("steps", "compensations", "left_standing", "warnings")}
     made = {"status": status, "next": "continues now", "next_time": None, "who_acts": "nobody"}
     return dict.fromkeys(texts, "") | lists | made | fields
 
@@ -116,6 +116,8 @@ def transaction(gid: str, **fields: Any) -> dict[str, Any]:
         "stage": "",
         "attention": "",
         "is_held": False,
+        "is_blocked": False,
+        "failing_step": None,
         "actions": ["retry", "rollback", "stop"],
         "payloads": [],
         "waits_for": None,

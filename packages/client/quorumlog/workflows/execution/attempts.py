@@ -112,7 +112,9 @@ class Attempts:
         self.timeout: Timeout | None = None
         """The timeout of the current attempt."""
         self.completion: Entry | None = None
-        """The outcome supplied by an operator. It applies unless an attempt succeeds or refuses."""
+        """The outcome supplied by an operator. It applies unless an attempt succeeds."""
+        self._unsure = int(execution.claimed["claim"] > 1 if undo else operation.may_have_run)
+        """How many attempts may have had an effect. Those of earlier workers count as one."""
         self._overdue: set[asyncio.Task[Any]] = set()
         self._work = work
         self._name = operation.entry.undo if undo else operation.entry.name
@@ -158,7 +160,9 @@ class Attempts:
     def outcome(self) -> Entry | None:
         """The entry to append, if any. Valid once the task has finished without an error."""
         result = None if self.task.cancelled() else self.task.result()
-        entry = result if result and result.kind != "failed" else self.completion or result
+        entry = result
+        if self.completion and (result is None or result.kind in ("failed", "refused")):
+            entry = self.completion._replace(unsure=int(self._unsure > 0))
         return entry and self.execution.unusable_results.entry_to_store(entry)
 
     def stop(self, *, interrupt: bool = False) -> None:
@@ -186,6 +190,7 @@ class Attempts:
     def record_reply(self, url: str, reply: Reply, timeout_s: float) -> None:
         """Record what the response to a `post` says about its service, and about the next attempt."""
         health, self._retry_after_s = health_of(reply.status, reply.verdict), reply.retry_after_s
+        self._unsure -= not reply.was_sent or reply.verdict == "FAILURE"
         queues, has_permit = self.execution.retry_queues, self._permit is not None
         if health is not Health.UP and self._work.retry.attempts is None and not has_permit:
             self._queue, self._url = queues.get(url), url
@@ -383,6 +388,7 @@ class Attempts:
         """Call the step. Raises Gone if it was stopped, e.g. while an earlier call queried its barrier."""
         if self._is_stopped:
             raise Gone
+        self._unsure += 1
         attempt = guard_cancellation(lambda: self.execution.attempt(self, self._work.action))
         if self._work.timeout_s is None:
             return attempt

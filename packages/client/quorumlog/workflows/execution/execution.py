@@ -428,8 +428,14 @@ class Execution(ExecutionState):
         return self.replay.recorded.get(operation.id, operation.entry).seen >= self.actions.rewind.seen
 
     def _apply_operator_result(self, attempts: Attempts) -> None:
-        if result := self.operator_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
-            attempts.complete(result)
+        try:
+            if result := self.operator_result(
+                attempts.operation, "compensate" if attempts.is_undo else "action"
+            ):
+                attempts.complete(result)
+        except Held as error:
+            attempts.stop()
+            self.halt(error)
 
     # --- called by the workflow function --------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Container, Coroutine
+from contextlib import suppress
 from math import inf
 from typing import Any
 
@@ -79,12 +80,10 @@ class Rollback:
         for number, operation in enumerate(execution.replay.operations.values()):
             position, outcome = execution.replay.outcomes.get(operation.id, (inf, None))
             is_unsure = outcome is None or outcome.kind == "failed"
-            if (
-                is_unsure
-                and operation.entry.undo
-                and (result := execution.operator_result(operation, "action"))
-            ):
-                outcome = Entry("done", data=result)
+            if is_unsure and operation.entry.undo:
+                with suppress(Held):  # after an invalid result, the outcome stays unknown
+                    if result := execution.operator_result(operation, "action"):
+                        outcome = Entry("done", data=result)
             is_done = outcome is not None and outcome.kind == "done"
             if operation.id in execution.undone or not (
                 is_done or (outcome.unsure if outcome else operation.may_have_run)

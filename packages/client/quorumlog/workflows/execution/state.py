@@ -10,6 +10,7 @@ from weakref import proxy
 
 from ..._protocol import payload_digests, step_rows
 from ..._protocol.entries import Entry
+from ..._protocol.hints import tx_command
 from ..._protocol.redaction import redact
 from ...http import Reply
 from ...outages import Routes
@@ -24,7 +25,7 @@ from ..migrations.legacy import Legacy
 from ..options import Definition
 from ..replay.replay import Replay
 from ..replay.scopes import Lock, Operation
-from ..signals import Gone, Halted
+from ..signals import Gone, Halted, Held
 from .children import Children
 from .health import Health
 from .lost_steps import LostSteps
@@ -210,7 +211,7 @@ class ExecutionState:
     def operator_result(self, operation: Operation, op: str) -> str | None:
         """Return the JSON result with which an operator completed a step, or None.
 
-        If the result is invalid, the workflow is flagged instead, since a stored outcome cannot be corrected.
+        Raises Held if the result is invalid, since a stored outcome cannot be corrected.
         """
         request = self.actions.completions.get((operation.id, op))
         if request is None or operation.work is None:
@@ -225,11 +226,11 @@ class ExecutionState:
             return self.encode(value, "it", operation.work.returns)
         except (InvalidValue, Halted) as error:
             call = f"{operation.id}/action, {redact(operation.entry.name)}"
-            reason = self._hide_values(str(error))
-            self.health.flag(
-                operation.id, f"{call}: the result supplied by an operator was ignored: {reason}"
-            )
-            return None
+            done = tx_command("done", self.gid, operation.id, options="--result JSON --reason TEXT")
+            raise Held(
+                f"the result supplied by an operator was ignored: {call}: {error}. Its work is done, so the"
+                f" step is not retried. Run `{done}` with a valid result"
+            ) from None
 
     def branch_id(self, step: Entry) -> str:
         """Return the id that identifies a step to its barrier. A reordered step uses its twin's id."""
