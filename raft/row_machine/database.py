@@ -22,7 +22,7 @@ import json
 import sqlite3
 from collections import deque
 from contextlib import AbstractContextManager, closing, nullcontext
-from functools import partial
+from operator import methodcaller
 from threading import RLock
 from typing import Any, Final, NamedTuple, NoReturn
 from weakref import finalize
@@ -105,7 +105,7 @@ class Database:
         try:
             connection = sqlite3.connect(self.path, autocommit=True, check_same_thread=False)
             finalize(self, connection.close).atexit = False
-            connection.text_factory = partial(str, encoding="utf-8", errors="replace")  # checksums judge it
+            connection.text_factory = methodcaller("decode", "utf-8", "replace")  # the tables judge damage
             connection.executescript(
                 "PRAGMA synchronous = NORMAL; PRAGMA fullfsync = ON; PRAGMA wal_autocheckpoint = 0;"
                 f"PRAGMA cache_size = -{PAGE_CACHE_BYTES // 1024}"

@@ -16,6 +16,7 @@ from raft.replicas.encoding import TAGGED_DEPTH_MAX, dump, tag, untag
 
 _EXACT: Final = b" "
 _TAGGED: Final = b"#"
+_MARKS: Final = frozenset(_EXACT + _TAGGED)
 _SIMPLE: Final = frozenset({str, int, bool, type(None)})
 
 
@@ -60,7 +61,7 @@ def _form_of(value: Any, ids: set[int], depth_max: int) -> bytes:
 
 def decode_row(text: bytes) -> Any:
     """Invert `encode_row`. Raises MemoryError."""
-    if text.startswith((_EXACT, _TAGGED)):
+    if text[0] in _MARKS:
         value = json.loads(text[1:].decode())
         return untag(value, []) if text.startswith(_TAGGED) else value
     try:

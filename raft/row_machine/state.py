@@ -6,7 +6,7 @@ it has yet to reach.
 """
 
 from collections import deque
-from collections.abc import ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
 from threading import RLock, get_ident, local
 from typing import Any, Final
 
@@ -18,6 +18,9 @@ from raft.row_machine.table import Table
 
 UNDO_BYTES_MAX: Final = 16 * 1024 * 1024
 """The limit for the former rows that one iteration keeps."""
+STEP_ROWS_MAX: Final = 32
+"""The most rows that an iteration reads in one step. It begins with one, which is often all that is
+needed."""
 
 
 class _Iteration:
@@ -36,15 +39,23 @@ class _Iteration:
             if undo.size_bytes > UNDO_BYTES_MAX:
                 self.undo = None
 
-    def step(self, table: Table, *, has_values: bool) -> tuple[str, bytes | None] | None:
-        """Return the next key, with its text if `has_values`. None at the end."""
+    def next_keys(self, table: Table, count: int) -> list[str]:
+        """Return the next `count` keys, or fewer at the end."""
         if (undo := self.undo) is None:
             raise RuntimeError("too many rows changed during iteration: read them in pages, with `after`")
-        key = undo.key_from(table.key_from, self.start)
-        if key is None or not key.startswith(self.prefix):
-            return None
-        self.start = successor(key)
-        return key, (undo.texts.get(key) or table.peek(key)) if has_values else None
+        keys: list[str] = []
+        while len(keys) < count:
+            key = undo.key_from(table.key_from, self.start)
+            if key is None or not key.startswith(self.prefix):
+                break
+            keys.append(key)
+            self.start = successor(key)
+        return keys
+
+    def next_rows(self, table: Table, count: int) -> list[tuple[str, bytes]]:
+        """Return the next `count` keys with their texts, or fewer at the end."""
+        former = self.undo.texts if self.undo else {}
+        return [(key, former.get(key) or table.peek(key) or b"") for key in self.next_keys(table, count)]
 
 
 class Readers:
@@ -105,7 +116,7 @@ class ReadOnlyRows(Mapping[str, Any]):
             return self._readers.database.rows.count
 
     def __iter__(self) -> Iterator[str]:
-        return (key for key, _ in self._rows("", None, has_values=False))
+        return self._iterate("", None, _Iteration.next_keys)
 
     def scan(self, prefix: str = "", *, after: str | None = None) -> Iterator[tuple[str, Any]]:
         """Yield the keys that begin with `prefix` and their values, in order, as they are at the first step.
@@ -113,7 +124,7 @@ class ReadOnlyRows(Mapping[str, Any]):
 
         Raises RuntimeError if some 16 MiB of the rows ahead change meanwhile, or a snapshot replaces them.
         """
-        return ((key, decode_row(text or b"")) for key, text in self._rows(prefix, after, has_values=True))
+        return ((key, decode_row(text)) for key, text in self._iterate(prefix, after, _Iteration.next_rows))
 
     def keys(self) -> KeysView[str]:
         return _Keys(self)
@@ -124,19 +135,20 @@ class ReadOnlyRows(Mapping[str, Any]):
     def values(self) -> ValuesView[Any]:
         return _Values(self)
 
-    def _rows(
-        self, prefix: str, after: str | None, *, has_values: bool
-    ) -> Iterator[tuple[str, bytes | None]]:
-        readers, iteration = self._readers, _Iteration(*scan_bounds(prefix, after))
+    def _iterate[T](
+        self, prefix: str, after: str | None, step: Callable[[_Iteration, Table, int], list[T]]
+    ) -> Iterator[T]:
+        readers, iteration, count = self._readers, _Iteration(*scan_bounds(prefix, after)), 1
         try:
             with readers.lock:
                 readers.iterations.add(iteration)
             while True:
                 with readers.lock:
-                    row = iteration.step(readers.table(), has_values=has_values)
-                if row is None:
+                    items = step(iteration, readers.table(), count)
+                yield from items
+                if len(items) < count:
                     return
-                yield row
+                count = min(2 * count, STEP_ROWS_MAX)
         finally:
             readers.iterations.discard(iteration)
 

@@ -25,12 +25,12 @@ def test_a_scan_ends_if_its_moment_cannot_be_kept(tmp_path, monkeypatch):
     monkeypatch.setattr(state, "UNDO_BYTES_MAX", 1000)
     machine, sender = opened(tmp_path / "own"), opened(tmp_path / "sender")
     run(machine, ["open", 0, 20])
-    early, late = machine.state.scan(), machine.state.scan(after="account/0000016")
+    early, late = machine.state.scan(), machine.state.scan(after="account/0000015")
     next(early), next(late)
     run(machine, *(["close", number] for number in range(20)))
     with pytest.raises(RuntimeError, match="in pages"):
         next(early)
-    assert next(late)[0] == "account/0000018"
+    assert [next(late)[0], next(late)[0]] == ["account/0000017", "account/0000018"]
     run(sender, ["open", 0, 20])
     copy_state(sender, machine)
     with pytest.raises(RuntimeError, match="changed during iteration"):
