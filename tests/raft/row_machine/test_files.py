@@ -82,13 +82,14 @@ def test_a_power_cut_loses_nothing_that_was_flushed(tmp_path, monkeypatch, seed)
             assert sum(row["balance"] for row in restarted.state.values()) == 100 * len(restarted.state)
 
 
-def test_commands_during_each_checkpoint_are_kept_and_the_wal_does_not_grow(tmp_path):
+def test_commands_during_each_checkpoint_are_kept_and_the_wal_does_not_grow(tmp_path, monkeypatch):
     rng, machine, plain, sizes = random.Random(0), opened(tmp_path), raft.RowMachine(ledger), []
 
     def run_on_both(*commands):
         assert repr(run(machine, *commands)) == repr(run(plain, *commands))
 
     run_on_both(["open", 0, 300])
+    monkeypatch.setattr(OsFile, "sync_data", lambda _: len(list(machine.state)))  # a read during each flush
     for turn in range(12):
         machine.finish_write()
         run_on_both(*transfers(rng, 300), ["open", 300 + turn, 302 + turn], ["close", 301 + turn])
