@@ -11,9 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft.transport.codec import OutboundFrame
+from raft.transport.handshake import StreamFailed
 from raft.transport.interface import Peer, TransportStats
 from raft.transport.options import TransportOptions
 from raft.transport.peer_sender import Backoff, PeerSender
+from tests.support.virtual_loop import run_virtually
 
 
 class BrokenCall:
@@ -67,6 +69,30 @@ async def test_a_stop_while_a_stream_ends_leaves_no_error_unread() -> None:
     await asyncio.sleep(0)
     gc.collect()
     assert unread == []
+
+
+def test_only_the_first_call_of_each_process_ends_the_backoff() -> None:
+    async def main() -> None:
+        options, dials = TransportOptions(reconnect_first_s=100, reconnect_max_s=100), []
+        sender = PeerSender(
+            Peer(2, "n2", ("127.0.0.1:1",)), None, options, TransportStats(), Handler(), random.Random(1)
+        )
+
+        async def dial() -> None:
+            dials.append(1)
+            raise StreamFailed("nobody listens")
+
+        sender._run_stream = dial
+        running, counts = asyncio.create_task(sender.run()), []
+        for run_id in (7, 7, 8):
+            await asyncio.sleep(1)
+            sender.inbound_began(run_id)
+            await asyncio.sleep(0.001)
+            counts.append(len(dials))
+        running.cancel()
+        assert counts == [2, 2, 3]
+
+    run_virtually(main())
 
 
 @given(st.integers(0, 2**32))
