@@ -6,6 +6,7 @@ reads those sentences. What it matches was stored by earlier releases too, so it
     a hold or a mismatch   begins with a phrase of `quorumlog._protocol.holds`
     a barrier's question   01/compensate has found no record of its action (question ID)
     a failing step         02/action, NAME: 6 failures in a row, the last one: ERROR: MESSAGE
+    an error's lost part   the attribute `NAME` of this ERROR is not in the journal
 
 Any other wording is free, but its first clause names the cause under which workflows are grouped.
 """
@@ -26,6 +27,7 @@ _FAILING_STEP: Final = re.compile(
     r"(\S+), (.+?): ([0-9]{1,15}) failures in a row, the last one: (\w+)(?:: )?(?s:(.*))"
 )
 _QUESTION: Final = re.compile(r"(\S+)/compensate has found no record of its action \(question (\S{1,32})\)")
+_LOST_PART: Final = re.compile(r"the (attribute `\w+`|message) of this \w+ is not in the journal")
 _FIRST_CLAUSE: Final = re.compile(r"""(?:(?![.,]\s)[^:('"\[{\n])*""")
 """Matches an exception class name, or our own message up to its first quoted value."""
 _NUMBER: Final = re.compile(r"\b\d[\d.]*")
@@ -71,6 +73,11 @@ class Reason(NamedTuple):
         """The question of a barrier that waits for an answer. That of a child, in an error, is not."""
         found = None if self.failing_step else _QUESTION.search(self.text)
         return Question(found[1], found[2]) if found else None
+
+    @property
+    def reads_lost_part(self) -> bool:
+        """Whether a workflow has halted because it reads what the journal lacks of a step's error."""
+        return bool(self.run and _LOST_PART.match(worker_reason(self.run, self.text)))
 
     @property
     def refusal(self) -> Refusal:

@@ -369,6 +369,10 @@ def _advice_for_workflow(situation: Situation, location: Location, expected: str
         return Advice("an operator: see the reason for attention")
     if location.waits_for == "operator":
         return Advice("an operator, after checking what the service has done")
+    if location.state is RunState.HALTED and situation.reason.reads_lost_part:
+        return Advice(
+            owner, "If you correct the step, run `tx rerun` first. A deploy alone may roll it back."
+        )
     if location.state is RunState.HALTED:
         return Advice(owner, f"Deploy a fix to {location.service}, which resumes it.")
     if not (situation.attention and location.process):

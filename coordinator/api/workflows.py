@@ -18,8 +18,9 @@ from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Conflict, Forbidden, IdTaken
 from coordinator.storage import encoding, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
+from coordinator.storage.queries import Query
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.transaction import CallKey, Operator, Transaction
+from coordinator.transaction import CallKey, Operator, ShownStatus, Transaction
 from coordinator.workflows.actions import Actions
 from coordinator.workflows.census import Census, FunctionLoad, LiveWorker
 from coordinator.workflows.requests import Start, Worker
@@ -33,9 +34,10 @@ from quorumlog._protocol.commands import (
     read_message,
     read_name,
     read_parent,
+    read_shape,
     read_tags,
 )
-from quorumlog._protocol.limits import EVENT_NAME_CHARACTERS_MAX, REASON_CHARACTERS_MAX
+from quorumlog._protocol.limits import EVENT_NAME_CHARACTERS_MAX, LISTED_MAX, REASON_CHARACTERS_MAX
 from quorumlog._protocol.payload_digests import read_digests, read_given
 from quorumlog._protocol.trace_context import read_trace
 from quorumlog._text.files import decoded
@@ -43,6 +45,11 @@ from quorumlog._text.files import decoded
 _NO_WORKER: Final = "\n"
 """No worker can have this id, so a start that uses it claims nothing."""
 _ACTION_PARAMETERS: Final = ("reason", "dry_run", "if_stage")
+
+_LISTED_STATUSES: Final = {"": None, "running": None} | {
+    status.value: status for status in ShownStatus if status.is_final or status is ShownStatus.NEEDS_ATTENTION
+}
+"""The statuses that a client knows. For it, a workflow that is being rolled back is still running."""
 
 CENSUS_LIMIT: Final = 1_000
 CENSUS_LIMIT_MAX: Final = 10_000
@@ -69,6 +76,7 @@ class Workflows:
             Route("POST", holds.RESEND_MESSAGE_PATH, Role.SUBMIT, Rule.SERVICE_IN_BODY, self.send_message),
             Route("POST", "/v1/workflows/send", Role.SUBMIT, Rule.IN_HANDLER, self.send),
             Route("POST", "/v1/workflows/cancel", Role.SUBMIT, Rule.IN_HANDLER, self.cancel),
+            Route("POST", "/v1/workflows/list", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.find),
         ]
 
     async def start(self, request: Request) -> Response:
@@ -103,6 +111,7 @@ class Workflows:
             *(read_name(body, "service"), bodies.read_gid(body), name, data, message_id),
             is_resent=request.path == holds.RESEND_MESSAGE_PATH,
             earlier_id=earlier_id,
+            shape=read_shape(body),
         )
         match = {"has_earlier_id": known_id == earlier_id} if earlier_id else {}
         return answer({"is_new": not known_id} | match)
@@ -124,7 +133,8 @@ class Workflows:
         data, event = read_data(body), read_event_name(body)
         # Do not check `service`. The library puts the sender's service there, and the target workflow may
         # belong to another one.
-        await self._coordinator.workflows.send(await self._own_gid(request, None), event, data)
+        gid = await self._own_gid(request, None)
+        await self._coordinator.workflows.send(gid, event, data, shape=read_shape(body))
         return answer({})
 
     async def cancel(self, request: Request) -> Response:
@@ -137,6 +147,31 @@ class Workflows:
         gid = await self._own_gid(request, body.text("service") or None)
         await self._coordinator.roll_back(gid, request.caller, reason, cause="cancelled")
         return answer({})
+
+    async def find(self, request: Request) -> Response:
+        """Return a page of a service's workflows. It may be short or empty although it has a cursor."""
+        body = bodies.read_body(request)
+        if (status := body.text("status")) not in _LISTED_STATUSES:
+            raise BadRequest(f"status must be one of {', '.join(filter(None, _LISTED_STATUSES))}")
+        query = Query(
+            model="workflow",
+            service=read_name(body, "service"),
+            status=_LISTED_STATUSES[status],
+            is_unfinished=status == "running",
+            function=body.text("function"),
+            tag=body.text("tag"),
+            limit=body.number("limit", LISTED_MAX) or Query().limit,
+            cursor=body.text("cursor"),
+            is_bounded=True,
+        )
+        page, found = await self._coordinator.find(query), []
+        for each in page.transactions:
+            tags = each.tags[1:]  # the first is its function
+            shown = each.shown_status(needs_attention=bool(self._coordinator.attention(each)))
+            shown = ShownStatus.RUNNING if shown is ShownStatus.BEING_ROLLED_BACK else shown
+            if (call := workflows.call_of(each)) and status in ("", shown) and query.tag in ("", *tags):
+                found.append({"id": each.gid, "function": call.function, "status": shown, "tags": tags})
+        return answer({"workflows": found, "cursor": page.next_cursor})
 
     async def _own_gid(self, request: Request, service: str | None) -> str:
         """Return the request's workflow id, after checking that the workflow belongs to the token's service

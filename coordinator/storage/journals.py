@@ -7,6 +7,7 @@
     quorumlog/tx/g/GID/progress            the latest progress that the function has published
     quorumlog/tx/g/GID/arguments           the arguments of the current run, after `continue_as_new`
     quorumlog/tx/g/GID/parent              the workflow that awaited this one, stored when this one ends
+    quorumlog/tx/g/GID/refusal             the class of the refusal that rolled it back, for that parent
 
 Entries are immutable. `Run.length` is their count, and `Run.first` is the position of the first.
 """
@@ -20,7 +21,7 @@ from coordinator.storage import encoding, keys, records
 from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.kv import KV, prefix_end
-from coordinator.transaction import Transaction
+from coordinator.transaction import Status, Transaction
 from quorumlog._protocol.commands import canonical
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.rewinds import without_void
@@ -53,6 +54,10 @@ def arguments_key(gid: str) -> str:
 
 def parent_key(gid: str) -> str:
     return keys.group(gid) + "parent"
+
+
+def refusal_key(gid: str) -> str:
+    return keys.group(gid) + "refusal"
 
 
 def event_key(gid: str, name: str) -> str:
@@ -94,6 +99,13 @@ async def read_all(kv: KV, gid: str) -> list[Entry]:
 async def parent_of(kv: KV, gid: str) -> str:
     """Return the parent of a workflow that has ended; "" if it had none, or has been removed."""
     item = await kv.get(parent_key(gid))
+    return "" if item is None else item.value.decode(errors="replace")
+
+
+async def refusal_of(kv: KV, ended: Transaction) -> str:
+    """Return the class of the refusal that has rolled a workflow back, as its worker encoded it, or ""."""
+    is_rolled_back = ended.status is Status.FAILED and not ended.is_stopped
+    item = await kv.get(refusal_key(ended.gid)) if is_rolled_back else None
     return "" if item is None else item.value.decode(errors="replace")
 
 

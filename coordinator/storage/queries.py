@@ -52,6 +52,7 @@ class Query:
     """The latest creation time, exclusive."""
     stuck_s: int = 0
     """The minimum age in seconds. Finished transactions do not match."""
+    is_unfinished: bool = False
     needs_attention: bool = False
     cause: str = ""
     """With `needs_attention`: the name of the cause (`coordinator.attention.causes`)."""
@@ -213,7 +214,7 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
         yield [*map(keys.status_prefix, query.status.statuses)]
     elif query.status is not None:
         yield (keys.status_prefix(query.status),)
-    if query.state or (query.stuck_s and query.status is None):
+    if query.state or query.is_unfinished or (query.stuck_s and query.status is None):
         yield keys.UNFINISHED
 
 
@@ -239,7 +240,7 @@ def _matches(transaction: Transaction, query: Query, attention: Attention) -> bo
         and query.service in ("", transaction.service)
         and (not query.function or _function_name(transaction) == query.function)
         and (not query.tag or query.tag in transaction.tags)
-        and not ((query.stuck_s or query.state) and transaction.status.is_final)
+        and not ((query.stuck_s or query.state or query.is_unfinished) and transaction.status.is_final)
         and not (query.needs_attention and not attention.why(transaction))
     )
 

@@ -17,7 +17,7 @@ from coordinator.migrations.journals import conversion
 from coordinator.models.workflow import NEVER
 from coordinator.stages import Stage, Trouble
 from coordinator.storage import encoding, failures, journals, keys, records, workflows
-from coordinator.storage.journals import parent_of
+from coordinator.storage.journals import parent_of, refusal_of
 from coordinator.storage.kv import KV, Item, Write, Writer, combined
 from coordinator.storage.records import Stored
 from coordinator.store_errors import TRANSLATING_ERRORS
@@ -337,7 +337,8 @@ async def read_child_outcomes(kv: KV, index: Index, parent: Workflow) -> list[Ch
         ):
             # This raises the journal's format, which would keep it from a worker in another language.
             text = activate(text)
-        size += len(text) + 200
+        refusal = await refusal_of(kv, child) if child.service == parent.service else ""
+        size += len(text) + len(refusal) + 200
         if (
             child.model != "workflow"
             or (has_succeeded and not text)
@@ -352,6 +353,6 @@ async def read_child_outcomes(kv: KV, index: Index, parent: Workflow) -> list[Ch
                 text,
                 is_stopped=child.is_stopped,
                 may_be_committed=child.may_be_committed,
-            )
+            )._replace(refusal=refusal)
         )
     return outcomes

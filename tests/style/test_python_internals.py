@@ -27,8 +27,10 @@ FILES = {
     "projects.py": "finds where an import has failed",
     "testing/simulation.py": "finds the module of a workflow",
     "tracing.py": "names the frames of an error for a span",
+    "values/codec.py": "names the validator that has raised an error",
     "values/signatures.py": "resolves annotations in the function's module",
     "workflows/introspection/functions.py": "reads closures, and the names and literals in code",
+    "workflows/introspection/lines.py": "finds the line of a halt, and whether a logger reads an error",
     "workflows/introspection/reloaders.py": "recognizes a reloader by its stack",
 }
 

@@ -67,7 +67,7 @@ class StepFailed(Exception):
 
     Unlike with `Refused`, the step may have taken effect. The workflow may catch this exception. Otherwise
     the workflow is rolled back, and the failed step is compensated too. `__cause__` is the last error as
-    recorded in the journal: its class, its message, and those attributes that are numbers or short strings.
+    recorded in the journal: its class, its message, and its numbers, ids, short strings and inner errors.
     """
 
     def __init__(self, step: str, attempts: int, cause: str) -> None:
@@ -135,6 +135,8 @@ class RolledBack(TransactionError):
     """
 
     _STATE = "rolled back"
+    _refusal = ""
+    """For a child workflow of the same service: the class of the refusal that has rolled it back, encoded."""
 
     def __init__(self, gid: str, reason: str) -> None:
         super().__init__(gid, f"{self._STATE}: {reason}")

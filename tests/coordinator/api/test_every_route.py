@@ -126,6 +126,7 @@ def worker_requests(gid: str, service: str) -> Iterator[tuple[str, dict]]:
         "unschedule": {"schedule": gid},
         "leave": {},
         "journals": {},
+        "list": {},
     }
     yield "POST /v1/workflows/journals", {"service": service}
     for command in _COMMANDS:
@@ -277,6 +278,8 @@ async def test_a_worker_with_an_unbound_token_stays_in_its_service_and_model() -
         for gid, service in (*foreign, *((gid, name) for gid in TRANSACTIONS for name in ("shop", ""))):
             for line, body in worker_requests(gid, service):
                 if (line.endswith("/send") and gid not in TRANSACTIONS) or body == {"service": "shop"}:
+                    continue
+                if line.endswith("/list") and service == "shop":  # it lists the service, whatever the id
                     continue
                 if service == "billing" or not line.endswith(("poll", "await", "renew", "leave", "schedule")):
                     answer = await api.ask("unbound submit", line, body)

@@ -166,6 +166,7 @@ FAILS = "02/action, {}: 6 failures in a row, the last one: OSError"
         (SHOP, FAILS.format("charge"), "runs in", "the errors of charge"),
         (NOWHERE, "", "when a worker of shop can run it", "whoever runs the service shop"),
         (HALTED, "KeyError", "when a fix is deployed", "Deploy a fix to shop"),
+        (HALTED, "the attribute `body` of this Timeout is not in the journal", "a fix", "`tx rerun` first"),
         (HALTED, holds.DIFFERS, "tx accept`", "see the reason"),
         (HALTED._replace(waits_for="operator"), "x", "tx retry` or `tx rollback`", "an operator"),
         (HALTED._replace(waits_for="operator", is_irreversible=True), "x", "`tx stop`", "an operator"),

@@ -87,7 +87,8 @@ class Both:
     async def accepts(self, route: str, gid: str, **body: str) -> bool:
         is_accepted = (await self._request(route, "ann", gid=gid, **body)).status == 200
         try:
-            getattr(self.stand_in, route.replace("message", "send_message"))(gid, *body.values())
+            send = getattr(self.stand_in, route.replace("message", "send_message"))
+            send(gid, body["data"] if route == "cancel" else body)
         except Rejected:
             assert not is_accepted
         else:

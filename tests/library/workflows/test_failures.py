@@ -1,5 +1,6 @@
 """What the journal keeps of a step's last error. `plain_python/` compares it with the original."""
 
+import asyncio
 import json
 import logging
 import subprocess
@@ -7,12 +8,13 @@ import sys
 from pathlib import Path
 from traceback import format_exception
 
+import httpx
 import pytest
 
 from quorumlog import Refused, Retry, Run, StepFailed
-from quorumlog._protocol.entries import FORMAT_SHAPES, Entry
+from quorumlog._protocol.entries import FORMAT_VALUES, Entry
 from quorumlog.workflows.serialization.failures import decode_failure, failure_fields
-from quorumlog.workflows.serialization.refusals import decode_refusal, encode_class
+from quorumlog.workflows.serialization.refusals import decode_refusal, refusal_fields
 from quorumlog.workflows.signals import Halted, NotRecorded
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.stories import story
@@ -34,8 +36,7 @@ def test_no_credential_is_stored() -> None:
     entry = stored(
         ApiError(token=secret, url=f"https://a/?key={secret}", headers={"x": secret}, body=secret * 99)
     )
-    assert secret not in str(entry) and entry.format == FORMAT_SHAPES
-    assert decode_failure(entry).__cause__.url == "https://a/?key=***"
+    assert secret not in str(entry) and entry.format == FORMAT_VALUES
 
 
 @pytest.mark.parametrize("text", ['{"access_token": "hunter2"}', "Bearer hunter2", "host=a password=hunter2"])
@@ -114,7 +115,7 @@ def test_a_lost_attribute_of_a_refusal_says_why() -> None:
     refusal = Offer("no")
     refusal.reply = object()
     with pytest.raises(NotRecorded, match="`reply` of this Offer is not in the journal"):
-        decode_refusal(Entry("refused", data="no", error=encode_class(refusal))).reply  # noqa: B018
+        decode_refusal(Entry("refused", data="no", **refusal_fields(refusal))).reply  # noqa: B018
 
 
 @virtually
@@ -136,7 +137,33 @@ async def test_a_final_error_is_not_retried_and_its_step_is_undone(
     assert "for no operator" not in json.dumps(await story(world))
 
 
-@pytest.mark.parametrize("final", [KeyError(), [KeyError], (KeyError, "OSError"), KeyboardInterrupt])
-def test_only_exception_classes_are_final(final) -> None:
+def is_missing(error: httpx.HTTPStatusError) -> bool:
+    return error.response.status_code == 404
+
+
+@virtually
+async def test_a_function_of_the_real_error_decides_what_is_final(world: World, diary: Diary, caplog) -> None:
+    errors = [httpx.HTTPStatusError("", request=None, response=httpx.Response(code)) for code in (503, 404)]
+    diary.errors["a"] = [errors[0], httpx.ConnectError("down"), ExceptionGroup("tasks", errors[1:])]
+
+    async def order(run: Run) -> int:
+        try:
+            await run.step(diary.write, "a", retry=Retry(final=is_missing))
+        except StepFailed as failure:
+            return failure.attempts
+
+    assert await outcome(world, order) == 3
+    assert "`final` has raised AttributeError" in caplog.text
+
+
+def test_a_coroutine_is_no_answer() -> None:
+    assert not Retry(final=lambda error: asyncio.sleep(0)).is_final(KeyError())
+
+
+@pytest.mark.parametrize(
+    "final",
+    [KeyError(), [KeyError], (KeyError, "OSError"), KeyboardInterrupt, KeyError | OSError, asyncio.sleep],
+)
+def test_only_exception_classes_and_plain_functions_are_final(final) -> None:
     with pytest.raises(TypeError, match="final must be"):
         Retry(final=final)

@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog import Refused, RolledBack, Run
 from quorumlog._protocol.entries import Entry
-from quorumlog.workflows.serialization.refusals import decode_refusal, encode_class
+from quorumlog.workflows.serialization.refusals import decode_refusal, refusal_fields
 from quorumlog.workflows.signals import NotRecorded
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.world import World, running, virtually
@@ -27,7 +27,7 @@ class WithDefault(Missing):
 
 
 def entry_of(error):
-    return Entry("refused", "01", data=str(error), error=encode_class(error))
+    return Entry("refused", "01", data=str(error), **refusal_fields(error))
 
 
 @pytest.mark.parametrize("what", [Decimal("1.50"), {7: 1}, range(3), "x" * 9_999])

@@ -19,6 +19,7 @@ from .limits import (
     NAME_CHARACTERS_MAX,
     PROGRESS_BYTES_MAX,
     REASON_CHARACTERS_MAX,
+    SHAPE_BYTES_MAX,
     STARTED_BY_CHARACTERS_MAX,
     TAG_CHARACTERS_MAX,
     TAGS_MAX,
@@ -79,6 +80,19 @@ def read_data(body: Fields) -> str:
     data = json_text(body, "data") or "null"
     parse(data, "data")
     return data
+
+
+def read_shape(body: Fields) -> str:
+    """Return the shape of a message or an event (`values/messages.py`), or "" if it has none."""
+    shape = body.text("shape")
+    if len(shape.encode()) > (limit := shape_bytes_max(body.text("data"))):
+        raise BadRequest(f"shape may have at most {limit} bytes with this data")
+    return shape
+
+
+def shape_bytes_max(data: str) -> int:
+    """Return the limit on a shape. It grows with the value, whose limits thus bound all shapes too."""
+    return min(SHAPE_BYTES_MAX, 1_000 + 4 * len(data))
 
 
 def read_end(body: Fields) -> tuple[Status, str]:

@@ -11,6 +11,8 @@ FAILURES_MAX: Final = 10
 """The most failed attempts that a command may report. Each adds an operation to a txn; etcd allows 128."""
 WATCHED_MAX: Final = 2_000
 """The maximum number of workflows that one long poll may watch."""
+LISTED_MAX: Final = 1_000
+"""The maximum number of workflows in one page of a client's list."""
 AWAITED_MAX: Final = 1_000
 """The most workflows that a workflow may report as awaited. If it waits for more, it is not suspended."""
 FUNCTIONS_MAX: Final = 1_000
@@ -18,6 +20,8 @@ FUNCTIONS_MAX: Final = 1_000
 LOCK_KEYS_MAX: Final = 100
 """The most keys in one lock. A workflow's final txn deletes them all, and etcd allows 128 operations."""
 PROGRESS_BYTES_MAX: Final = 65_536
+SHAPE_BYTES_MAX: Final = 100_000
+"""The limit on the shape of a message or an event. With the largest value, it still fits into a request."""
 LIMIT_MAX: Final = 1_000
 """The maximum concurrency or rate limit. Each start writes the list of workflows counted against it."""
 TIME_MAX: Final = 10**14

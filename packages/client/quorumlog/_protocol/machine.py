@@ -91,6 +91,8 @@ class ChildEnd(NamedTuple):
     """The result as JSON, or the reason."""
     may_be_committed: bool = False
     """Whether the workflow was rolled back but may have left committed work."""
+    refusal: str = ""
+    """`refusal_of` its journal, if both workflows belong to one service."""
 
     @classmethod
     def of(
@@ -290,6 +292,11 @@ def end_rollback(
     return failed._replace(effects=effects)
 
 
+def refusal_of(journal: Sequence[Entry]) -> str:
+    """Return the class of the refusal that has rolled a workflow back, as its worker encoded it, or ""."""
+    return next((entry.metadata for entry in journal if entry.kind in ("cancel", "rollback")), "")
+
+
 def _release_halted(run: Run) -> Run:
     """Release a halted workflow. A lock holder keeps its slot, or its waiters could fill every slot."""
     return run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
@@ -392,11 +399,11 @@ def end_waits(decision: Decision, now: Now, token: int, child_ends: Sequence[Chi
 def _append_child_end(decision: Decision, end: ChildEnd) -> Decision:
     """Append the outcome of a workflow, if a step still waits for it."""
     run = decision.run
-    step, size = run.awaited.get(end.gid), run.size + _ENTRY_BYTES + len(end.text)
+    step, size = run.awaited.get(end.gid), run.size + _ENTRY_BYTES + len(end.text) + len(end.refusal)
     if not step or run.is_aborting or run.rewinds_to or size > CHILD_OUTCOMES_BYTES_MAX:
         return decision
     entry = Entry("ended", step, end.how, end.gid, data=end.text, at=end.unix_ms)
-    entry = entry._replace(may_be_committed=int(end.may_be_committed))
+    entry = entry._replace(may_be_committed=int(end.may_be_committed), metadata=end.refusal)
     awaited = {gid: step_id for gid, step_id in run.awaited.items() if gid != end.gid}
     ended = _notify(run.with_format(entry.format)._replace(awaited=awaited, size=size), [entry])
     return decision._replace(run=ended.run, entries=[*decision.entries, entry])
@@ -425,15 +432,20 @@ def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
 # --- requests from clients and operators --------------------------------------------------------------------
 
 
-def send_event(run: Run, name: str, data: str, now: Now, child_ends: Sequence[ChildEnd] = ()) -> Decision:
+def send_event(
+    run: Run, name: str, data: str, now: Now, child_ends: Sequence[ChildEnd] = (), shape: str = ""
+) -> Decision:
     """Accept an event with a new name. Raises Conflict."""
-    return _deliver(run, Entry("event", name=name, data=data), now, child_ends)
+    return _deliver(run, Entry("event", name=name, data=data, metadata=shape), now, child_ends)
 
 
-def send_message(run: Run, name: str, data: str, now: Now, child_ends: Sequence[ChildEnd] = ()) -> Decision:
+def send_message(
+    run: Run, name: str, data: str, now: Now, child_ends: Sequence[ChildEnd] = (), shape: str = ""
+) -> Decision:
     """Accept a message with a new id and assign it the next number. Raises Conflict."""
     run = run._replace(messages=run.messages + 1)
-    return _deliver(run, Entry("message", id=str(run.messages), name=name, data=data), now, child_ends)
+    entry = Entry("message", id=str(run.messages), name=name, data=data, metadata=shape)
+    return _deliver(run, entry, now, child_ends)
 
 
 def _deliver(run: Run, entry: Entry, now: Now, child_ends: Sequence[ChildEnd]) -> Decision:

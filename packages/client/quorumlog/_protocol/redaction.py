@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, unquote, unquote_plus
 
+from .frozen_names import is_credential_name
 from .grpc_calls import method_of
 
 MASK: Final = "***"
@@ -56,6 +57,16 @@ _NAME_CHARACTERS_MAX: Final = 200
 _LABEL: Final = re.compile(r"""(?<![\w%\[\]-])([\w%\[\]-]++)(?:=|\\?["']\s*:\s*|[:>]\s*(?=\d))""")
 """Matches what precedes a value in `cvv=a`, `"cvv": a`, `cvv: 1` or `<cvv>1`, but not in "pin: try again"."""
 _LABELLED_VALUE: Final = re.compile(r"""\\?"[^"]*"?|'[^']*'?|[^\s&,;<"')}\]]+""")
+
+_SECRET_NOUN: Final = re.compile(r"auth|authori[sz]ation|cookie|cred(ential)?s?|jwt|key|session|sig(nature)?")
+"""Matches the last word of a name under which even a number or a UUID is a credential."""
+_CONTENT_WORDS: Final = (
+    *("body", "content", "data", "doc", "document", "input", "obj", "object", "output", "payload", "prompt"),
+    *("query", "response", "sql", "statement", "stderr", "stdout", "text"),
+)
+_ANY_LABEL: Final = re.compile(r"""([\w-]+)["']?\s*[:=](?!\*\*\*)""")
+"""Matches the name of each unmasked value in a string, as in a body, a header or a connection string."""
+_AUTHORIZATION: Final = re.compile(r"\b(?:Basic|Bearer) \S")
 
 _USER_INFO: Final = re.compile(r"(?<=://)[^/\s]*@")
 _WORD: Final = re.compile(r'[^\s"<>`]+')
@@ -143,6 +154,22 @@ def _words(name: str) -> str:
 @lru_cache(1_024)
 def _is_code(words: str, *, is_inside_code: bool = False) -> bool:
     return bool(is_inside_code or _CODE.search(words)) and not _ABOUT_CODE.search(words)
+
+
+def reason_to_omit(name: str, value: object) -> str:
+    """Return why an attribute of an error must not be stored: "credential", "content" or "link", or else "".
+
+    A name that only resembles a credential's does not count for an id, or for anything but a string.
+    """
+    words, text = _words(name), str(value)
+    last = words.rpartition(" ")[2]
+    is_noun = (isinstance(value, str) and last != "id") or _SECRET_NOUN.fullmatch(last)
+    if (is_noun and _SECRET_NAME.search(name)) or _is_code(words) or _TOKEN.search(words):
+        return "credential"
+    if last in _CONTENT_WORDS or redact(text) != text:
+        return "content" if last in _CONTENT_WORDS else "link"
+    has_secret = _AUTHORIZATION.search(text) or any(map(is_credential_name, _ANY_LABEL.findall(text)))
+    return "credential" if has_secret or redact_fields(text) != text else ""
 
 
 def redact_url(url: str) -> str:

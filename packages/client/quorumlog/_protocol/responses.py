@@ -46,13 +46,15 @@ def taken(arguments: str) -> Json:
     return {"is": "taken", "arguments": arguments}
 
 
-def ended(status: Status, text: str, *, is_stopped: bool, may_be_committed: bool, started_by: str) -> Json:
+def ended(
+    status: Status, text: str, *, is_stopped: bool, may_be_committed: bool, started_by: str, refusal: str
+) -> Json:
     """Report that the workflow finished. `text` is the JSON result or the rollback reason."""
     answer: Json = {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
     if status is Status.SUCCEED and "\n" in text:  # a client in another language expects only JSON
         answer["text"], answer["shape"] = take_shape(text)
     if status is Status.FAILED:
-        answer["may_be_committed"] = may_be_committed
+        answer |= {"may_be_committed": may_be_committed} | ({"refusal": refusal} if refusal else {})
     return {**answer, "started_by": started_by} if started_by else answer
 
 

@@ -13,7 +13,7 @@ from .entries import OUTCOME_KINDS, REQUESTED_KINDS, Entry, kinds
 from .errors import Conflict, NotFound
 
 _STEP_KINDS: Final = REQUESTED_KINDS | kinds(
-    "attempt", "undone", "fired", "granted", "unlock", "complete", "child", "request", "ended"
+    "attempt", "undone", "fired", "granted", "unlock", "complete", "child", "request", "ended", "applied"
 )
 _REQUESTS: Final = kinds("call", "request")
 _VOID: Final = Entry("void")

@@ -38,7 +38,8 @@ _EPILOG = """\
 verdicts:
   would halt      a worker with this code cannot resume it, or cannot roll it back
   not checked     the check cannot tell, for example because code outside steps hangs
-  at risk         a finished step now gets other data, and it halts if that reaches a later step
+  at risk         this code would roll it back; or a finished step now gets other data, and it halts
+                  if that reaches a later step
   already halted  it had halted before this deploy
   passed          it replays up to its next step or wait
 

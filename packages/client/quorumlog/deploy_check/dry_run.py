@@ -24,6 +24,7 @@ from .._protocol.redaction import redact
 from ..cancellation import shield
 from ..workflows.determinism.fingerprints import Inputs
 from ..workflows.execution.execution import Execution
+from ..workflows.introspection.lines import Location, Stack, error_stack, find_user_line
 from ..workflows.journal.connection import Answer, Connection
 from ..workflows.replay.scopes import Operation
 from ..workflows.serialization.exceptions import text_of
@@ -32,8 +33,7 @@ from ..workflows.signals import Gone, Halted
 from ..workflows.worker.suspension import find_external_waiters
 from ..workflows.worker.worker import Settings, run_workflow
 from . import tracebacks
-from .tracebacks import Stack
-from .verdicts import Kind, Location, Verdict
+from .verdicts import Kind, Verdict
 
 CURRENT: Final[ContextVar[DryRun | None]] = ContextVar("dry_run", default=None)
 """The replay to which the running code belongs."""
@@ -182,6 +182,7 @@ class DryRun(Execution):
         """The number of the function's pending requests to the coordinator."""
         self._freezer = Freezer()
         self._is_rolling_back = False
+        self._raised_at = Location()
         self._blocked: Verdict | None = None
         """The verdict to report if the replay cannot continue without a call stopped by `block_call`."""
         self._call_sites: dict[str, Location] = {}
@@ -234,6 +235,8 @@ class DryRun(Execution):
 
     async def _begin_rollback(self, function: asyncio.Task[Any], reason: str) -> None:
         self._is_rolling_back = True
+        if function.done() and not function.cancelled() and (error := function.exception()):
+            self._raised_at = self._locate([error_stack(error)])
         await block_forever()
 
     async def _rewind(self) -> None:
@@ -243,7 +246,7 @@ class DryRun(Execution):
 
     def halt(self, error: Halted) -> None:
         raised = error.__context__ or error  # the function may have skipped a recorded step by raising
-        location = self._locate([tracebacks.caller_stack(), tracebacks.error_stack(raised)])
+        location = self._locate([tracebacks.caller_stack(), error_stack(raised)])
         self._conclude("would_halt", text_of(error), location)
         super().halt(error)
 
@@ -253,7 +256,7 @@ class DryRun(Execution):
 
     async def _halt(self, error: Exception) -> NoReturn:
         cause = text_of(error) if isinstance(error, Halted) else describe_bug(error)
-        self._conclude("would_halt", cause, self._locate([tracebacks.error_stack(error)]))
+        self._conclude("would_halt", cause, self._locate([error_stack(error)]))
         await block_forever()
 
     # --- the verdict ----------------------------------------------------------------------------------------
@@ -282,6 +285,8 @@ class DryRun(Execution):
         if is_undoing or self.actions.rewind:
             if problem := self._check_compensations(only_later=not is_undoing):
                 return "would_halt", *problem
+            if not (self.replay.has_rollback or self.actions.rewind):
+                return "at_risk", self._describe_rollback(), self._raised_at
         elif not self.replay.is_irreversible and (problem := self._check_compensations(only_later=False)):
             if self.tasks:  # without tasks, the workflow has already succeeded
                 return "would_halt", f"{problem[0]} (only if the workflow is rolled back)", problem[1]
@@ -294,6 +299,12 @@ class DryRun(Execution):
                 )
                 return "would_halt" if renamed else "at_risk", cause, self._call_site(step)
         return "passed", "", Location()
+
+    def _describe_rollback(self) -> str:
+        """Describe a rollback that the journal does not have yet, as if a deploy removes a handler."""
+        failed = [entry.id for _, entry in self.replay.outcomes.values() if entry.kind != "done"]
+        advice = self.rerun_advice(failed[-1]) if failed else ""
+        return "it would be rolled back, since its function raises" + (advice and f". {advice}")
 
     def _check_compensations(self, *, only_later: bool) -> tuple[str, Location] | None:
         """Return the cause and location if a rollback would halt. `only_later` checks a rewind instead."""
@@ -321,7 +332,7 @@ class DryRun(Execution):
             self.verdict.set_result(Verdict(kind, self._hide_values(cause), *location))
 
     def _locate(self, stacks: Iterable[Stack]) -> Location:
-        return tracebacks.find_user_line(self.function, stacks)
+        return find_user_line(self.function, stacks)
 
     def _call_site(self, step: Operation | None) -> Location:
         return self._call_sites.get(step.id if step else "") or self._locate([])

@@ -105,7 +105,7 @@ class ReadOnlyTransport:
     async def post(self, route: str, body: str, gid: str = "") -> Reply:
         if route in ("schedule", "unschedule"):
             return Reply(200, "{}")
-        if route != "journals" and not (
+        if route not in ("journals", "list") and not (
             route == "batch" and all(map(_is_read, json.loads(body)["commands"]))
         ):
             raise Rejected(gid, "write requests are not allowed during a deploy check")

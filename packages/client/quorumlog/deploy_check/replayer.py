@@ -30,9 +30,9 @@ from zlib import crc32
 from .._protocol.entries import FORMAT
 from ..projects import import_object
 from ..workflows import SyncWorkflows, Workflows
+from ..workflows.introspection.lines import error_stack, find_user_line
 from ..workflows.journal.connection import Answer
 from ..workflows.serialization.refusals import describe_bug
-from . import tracebacks
 from .dry_run import DryConnection, DryRun, FreezingLoop
 from .isolation import WORKER_CONTEXTS, fetch_full_journal, isolate, make_transport, read_page
 from .verdicts import CheckFailed, Job, Verdict
@@ -79,7 +79,7 @@ def _load(job: Job) -> Workflows:
         target = import_object(job.target)
     except (Exception, SystemExit) as error:
         traceback.print_exc()
-        file, line = tracebacks.find_user_line(None, [tracebacks.error_stack(error)])
+        file, line = find_user_line(None, [error_stack(error)])
         where = f" ({file}:{line})" if file else ""
         raise CheckFailed(f"{job.target}: {describe_bug(error)}{where}", is_usage_error=True) from None
     flows = target._flows if isinstance(target, SyncWorkflows) else target

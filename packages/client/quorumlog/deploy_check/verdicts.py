@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 Kind = Literal["would_halt", "unchecked", "at_risk", "halted", "passed", "left_out"]
-"""The kind of a verdict. `at_risk`: replays, but may halt later. `halted`: halted before this deploy.
-`left_out`: finished during the check, or its function was not selected."""
+"""The kind of a verdict. `at_risk`: replays, but may halt later or would be rolled back. `halted`: halted
+before this deploy. `left_out`: finished during the check, or its function was not selected."""
 
 
 class Job(NamedTuple):
@@ -23,13 +23,6 @@ class Job(NamedTuple):
     shard: int = 0
     shards: int = 0
     """The number of shards. If 0, the replayer chooses it from the number of workflows."""
-
-
-class Location(NamedTuple):
-    """A line of the service's code."""
-
-    file: str = ""
-    line: int = 0
 
 
 class Verdict(NamedTuple):

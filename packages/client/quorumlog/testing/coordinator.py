@@ -184,34 +184,46 @@ class Coordinator:
         if answer["is"] == "taken" and json.loads(answer["arguments"]) != json.loads(request["arguments"]):
             raise Rejected(gid, f"there is another transaction with the id {gid}: other arguments")
 
-    def send(self, gid: str, name: str, data: str) -> None:
+    def send(self, gid: str, request: Answer) -> None:
         """Accept an event. Raises Rejected."""
         with _as_rejected(gid):
-            fields = Fields({"event": name, "data": data}, "")
+            fields = Fields(request, "")
             name, data = commands.read_event_name(fields), commands.read_data(fields)
             record, value = self._get_record(gid), commands.canonical(data)
             if record.events.get(name, value) != value:
                 raise Conflict(f"workflow {gid} already has an event {name} with different data")
             if name not in record.events:
-                self._deliver(
-                    record, machine.send_event(record.run, name, data, self._now(), self._outcomes(record))
-                )
+                ends, shape = self._outcomes(record), commands.read_shape(fields)
+                self._deliver(record, machine.send_event(record.run, name, data, self._now(), ends, shape))
                 record.events[name] = value
 
-    def send_message(self, gid: str, name: str, message_id: str, data: str) -> bool:
+    def send_message(self, gid: str, request: Answer) -> bool:
         """Accept a message, and return whether it is new. Raises Rejected."""
         with _as_rejected(gid):
-            fields = Fields({"name": name, "message_id": message_id, "data": data}, "")
+            fields = Fields(request, "")
             name, data, message_id = commands.read_message(fields)
             record, message = self._get_record(gid), (name, commands.canonical(data))
             if record.messages.get(message_id, message) != message:
                 raise Conflict(f"workflow {gid} already has a different message with this id")
             if is_new := message_id not in record.messages:
-                self._deliver(
-                    record, machine.send_message(record.run, name, data, self._now(), self._outcomes(record))
-                )
+                ends, shape = self._outcomes(record), commands.read_shape(fields)
+                self._deliver(record, machine.send_message(record.run, name, data, self._now(), ends, shape))
                 record.messages[message_id] = message
             return is_new
+
+    def find(self, service: str, request: Answer) -> Answer:
+        """Return a page of a service's workflows. Its cursor is the id of the last one."""
+        found, ids = list[Answer](), [*self.records]
+        for gid in reversed(ids[: ids.index(request["cursor"])] if request["cursor"] else ids):
+            record = self.records[gid]
+            ended = "succeeded" if record.status is Status.SUCCEED else "rolled back"
+            status = ended if record.has_ended else "needs attention" if record.attention else "running"
+            function, tags = record.run.function, record.start.get("tags", [])
+            is_match = request["status"] in ("", status) and request["function"] in ("", function)
+            if record.service == service and is_match and request["tag"] in ("", *tags):
+                found.append({"id": gid, "function": function, "status": status, "tags": tags})
+        page = found[: request["limit"]]
+        return {"workflows": page, "cursor": page[-1]["id"] if page != found else ""}
 
     def has_message(self, gid: str, message_id: str) -> bool:
         record = self.records.get(gid)
@@ -372,7 +384,7 @@ class Coordinator:
                 activate(child.reported_text),
                 is_stopped=child.is_stopped,
                 may_be_committed=child.may_be_committed,
-            )
+            )._replace(refusal=machine.refusal_of(child.entries) if child.service == record.service else "")
             for gid in record.run.awaited
             if (child := self.records.get(gid)) and child.has_ended
         ]
@@ -425,6 +437,7 @@ def _result_response(record: Record) -> Answer:
             is_stopped=record.is_stopped,
             may_be_committed=record.may_be_committed,
             started_by=started_by,
+            refusal=machine.refusal_of(record.entries),
         )
     trouble = record.attention if _is_halted(record) else ""
     return responses.busy(trouble, needs_attention=bool(record.attention))

@@ -49,6 +49,7 @@ _LABELS: Final = {
     "unlock": "the withdrawal of the lock request",
     "pivot": "the point of no return",
     "rollback": "the decision to roll back",
+    "applied": "the use of what came with a message or a refusal",
 }
 
 

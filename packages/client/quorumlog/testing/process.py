@@ -148,6 +148,8 @@ class Process:
             return await coordinator.poll(service, worker, request)
         if route == "await":
             return await coordinator.await_ends(request)
+        if route == "list":
+            return coordinator.find(service, request)
         if route == "batch":
             return {"answers": [self._command(service, worker, command) for command in request["commands"]]}
         if request.get("prevent_start"):
@@ -163,10 +165,9 @@ class Process:
                 return {"is_new": coordinator.send_elsewhere(request["gid"], request["message_id"])}
             return {}
         if route == "message":
-            message = (request[name] for name in ("gid", "name", "message_id", "data"))
-            return {"is_new": coordinator.send_message(*message)}
+            return {"is_new": coordinator.send_message(request["gid"], request)}
         if route == "send" and request["event"] not in self.simulation.setup.events:  # preset ones win
-            coordinator.send(request["gid"], request["event"], request["data"])
+            coordinator.send(request["gid"], request)
         elif route == "cancel":
             coordinator.cancel(request["gid"], request["data"])
         return {}

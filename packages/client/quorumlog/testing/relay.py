@@ -202,7 +202,7 @@ class SimulatedRelay:
             if "function" in request:
                 coordinator.start(request | trace_fields(trace))
             else:
-                coordinator.send_message(*(request[name] for name in ("gid", "name", "message_id", "data")))
+                coordinator.send_message(request["gid"], request)
         except Rejected as error:
             return Reply(409, json.dumps({"error": str(error)}))
         return Reply(200, "{}")

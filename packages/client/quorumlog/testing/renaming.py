@@ -38,6 +38,9 @@ class Renaming(NamedTuple):
 
     def entry(self, entry: Entry) -> Entry:
         """Return a journal entry as the new modules would have written it."""
+        if entry.metadata and entry.kind in ("refused", "ended", "rollback"):  # a child's refusal
+            refused = self.entry(refusals.with_childs_class(Entry("refused", metadata=entry.metadata)))
+            entry = entry._replace(metadata=json.dumps({"error": refused.error, "details": refused.details}))
         error = entry.error
         if entry.kind == "failed":
             error = self._origin(error)

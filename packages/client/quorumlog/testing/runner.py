@@ -18,9 +18,9 @@ from .._protocol.state import Status
 from ..databases import Source
 from ..outbox import Relay
 from ..transactions import Saga
-from ..values import split_stored, to_json
+from ..values import split_stored
 from ..workflows import Run, SyncWorkflow, SyncWorkflows, Workflow, Workflows
-from ..workflows.calls.requests import encode_event
+from ..workflows.calls.requests import event_fields, message_fields
 from .applications import AsgiApplication, patch_for_applications
 from .coordinator import Record
 from .faults import Event, Fault
@@ -100,8 +100,8 @@ def set_up(
         workflow,
         start or cast(Workflow[..., Any], workflow)._call(GID, arguments, {}),
         classified,
-        {name: encode_event(value) for name, value in (events or {}).items()},
-        [(name, to_json(value, "a message")) for name, sent in (messages or {}).items() for value in sent],
+        {name: event_fields(name, value) for name, value in (events or {}).items()},
+        [message_fields(name, value, None) for name, sent in (messages or {}).items() for value in sent],
         [worker._flows if isinstance(worker, SyncWorkflows) else worker for worker in workers],
         rounds,
         is_strict or bool(classified.consumers),
@@ -131,8 +131,9 @@ def _saga_as_workflow(saga: Saga) -> Callable[[Run], Any]:
 def _check_deliveries(setup: Setup) -> None:
     """Raise ValueError if a real coordinator would reject the test's events and messages."""
     run, now = State(""), machine.Now(0, 0, 0)
-    for send, sent in (machine.send_event, setup.events.items()), (machine.send_message, setup.messages):
-        for name, data in sent:
+    for send, sent in (machine.send_event, setup.events.values()), (machine.send_message, setup.messages):
+        for request in sent:
+            name, data = request.get("name") or request["event"], request["data"]
             try:
                 commands.read_event_name(Fields({"event": name}, ""))
                 run = send(run, name, data, now).run

@@ -51,10 +51,10 @@ class Setup(NamedTuple):
     start: Call | Callable[[], object]
     """The request or test function that starts the workflow."""
     services: Services
-    events: Mapping[str, str]
-    """JSON values by event name."""
-    messages: Sequence[tuple[str, str]]
-    """The name and JSON value of each message."""
+    events: Mapping[str, Mapping[str, str]]
+    """The request for each event, by its name."""
+    messages: Sequence[Mapping[str, str]]
+    """The request for each message."""
     workers: Sequence[Workflows]
     """The workers of other services."""
     rounds: int | None
@@ -278,10 +278,10 @@ class Simulation:
         if not self.gid and (is_tested if callable(self.setup.start) else gid == GID):
             self.gid = gid
         self._process.relay.wake()
-        for name, data in self.setup.events.items():
-            self.coordinator.send(gid, name, data)
-        for number, (name, data) in enumerate(self.setup.messages):
-            self.coordinator.send_message(gid, name, f"test message {number}", data)
+        for event in self.setup.events.values():
+            self.coordinator.send(gid, event)
+        for number, message in enumerate(self.setup.messages):
+            self.coordinator.send_message(gid, {**message, "message_id": f"test message {number}"})
 
     @contextmanager
     def in_step(self, name: str) -> Iterator[None]:

@@ -12,6 +12,7 @@ from .._protocol.stored_text import split_stored
 from .adapters import has_model, is_converted
 from .codec import UNKNOWN, from_json, from_json_strict, to_exact_json, to_json
 from .errors import InvalidValue, NotStorable
+from .messages import from_message, message_shape
 from .parts import is_model
 from .signatures import parameter_types, parameters_of, resolve_annotation, result_type, signature_of
 from .stored import check_models, from_stored, to_stored, to_stored_input, to_stored_result
@@ -23,10 +24,12 @@ __all__ = [
     "check_models",
     "from_json",
     "from_json_strict",
+    "from_message",
     "from_stored",
     "has_model",
     "is_converted",
     "is_model",
+    "message_shape",
     "parameter_types",
     "parameters_of",
     "resolve_annotation",

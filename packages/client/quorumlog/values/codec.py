@@ -12,6 +12,7 @@ from functools import lru_cache, reduce
 from itertools import product
 from operator import getitem
 from typing import TYPE_CHECKING, Any, Final, overload
+from uuid import UUID
 
 from .adapters import adapter_for, checker_for, computed_fields, is_converted, name_of, overrides
 from .equality import Difference, differences, find_difference
@@ -29,6 +30,11 @@ _INTEGER_DIGITS_MAX: Final = 100
 _DETAILS_MAX: Final = 5
 _EXTRA: Final = ("extra_forbidden", "unexpected_keyword_argument")
 """pydantic's errors for a field that a model or a dataclass does not have."""
+_CHANGING_TYPES: Final = {
+    **{"datetime_future": "FutureDatetime", "date_future": "FutureDate", "path_exists": "NewPath"},
+    **{"path_not_file": "FilePath", "path_not_directory": "DirectoryPath"},
+}
+"""pydantic's types that read the clock or the disk, by their errors."""
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 """The exact classes whose values survive JSON unchanged."""
 _STRICT_JSON: Final = json.JSONEncoder(allow_nan=False)
@@ -181,6 +187,8 @@ class _Encoder(_ExactEncoder):
     """An encoder that sends a model as it serializes itself, even if that does not round-trip."""
 
     def _object(self, value: Any, path: str) -> Any:
+        if isinstance(value, UUID):  # pydantic does not support a driver's subclass
+            return str(value)
         if self._is_checked_later or not hasattr(type(value), "model_dump"):
             return super()._object(value, path)
         try:
@@ -382,7 +390,15 @@ def _convert(
 def _mismatch(annotation: Any, error: ValidationError) -> InvalidValue:
     """Restate pydantic's error, whose message would show values."""
     details = map(_describe, error.errors()[:_DETAILS_MAX])
-    return InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(details)}")
+    invalid = InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(details)}")
+    invalid.validator = next(filter(None, map(_validator_of, error.errors())), "")
+    return invalid
+
+
+def _validator_of(detail: Mapping[str, Any]) -> str:
+    """Return the name of the validator that has reported an error, if its answer may change over time."""
+    traceback = getattr(detail.get("ctx", {}).get("error"), "__traceback__", None)
+    return traceback.tb_frame.f_code.co_qualname if traceback else _CHANGING_TYPES.get(detail["type"], "")
 
 
 def _describe(detail: Mapping[str, Any]) -> str:

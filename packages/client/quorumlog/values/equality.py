@@ -14,7 +14,7 @@ JSON_TYPES: Final = (dict, list, *_SCALARS)
 MISSING: Final[Any] = object()
 """A sentinel for a field or item that would not arrive."""
 
-MASKED_REMEDY: Final = "Leave the secret out, and read it in the step that needs it"
+MASKED_REMEDY: Final = "Leave the secret out. Keep it elsewhere, and read it in the step that needs it"
 
 
 class Difference(NamedTuple):
@@ -27,12 +27,14 @@ class Difference(NamedTuple):
     path: Path = ()
     place: str = ""
     """The path for a message, without the keys of dicts: `.lines[2].price`, or "" for the whole value."""
+    advice: str = ""
+    """The remedy, if the two parts do not show it."""
 
     @property
     def remedy(self) -> str:
         sent, received = type(self.sent), type(self.received)
-        if hasattr(sent, "get_secret_value"):
-            return MASKED_REMEDY
+        if self.advice or hasattr(sent, "get_secret_value"):
+            return self.advice or MASKED_REMEDY
         if sent is not received and received not in JSON_TYPES and self.received is not MISSING:
             return f"Convert it to {received.__name__}, or annotate it as {sent.__name__}"
         if (sent is received and parts_of(self.sent) is None) or self.received is MISSING:

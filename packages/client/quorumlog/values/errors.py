@@ -7,3 +7,6 @@ class NotStorable(TypeError, ValueError):
 
 class InvalidValue(ValueError):
     """Received data is not JSON, or does not match the receiver's annotation. A retry would not help."""
+
+    validator = ""
+    """The name of the validator that has rejected it, if that is known."""

@@ -5,13 +5,15 @@ That is stricter than `==`, which ignores the difference between `1` and `1.0` o
 digits of a `Decimal`, a time zone, and which fields of a model were set.
 """
 
+import re
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property
+from itertools import repeat
 from typing import Any, Final
 from uuid import UUID
 
@@ -22,6 +24,8 @@ from .parts import is_model, parts_of
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 _EXACT: Final = frozenset((str, int, bool, type(None), date, UUID))
 """The classes whose `==` leaves nothing out."""
+_ADDRESS: Final = re.compile(r"0x[0-9a-fA-F]+")
+_DECLARE: Final = "Make its class a dataclass, and create it in the `default_factory` of a field"
 
 
 def is_plain(value: Any) -> bool:
@@ -83,6 +87,8 @@ def find_change(sent: Any, received: Any, *, is_input: bool = False) -> Differen
         for place, part, received_part in _paired_parts(sent, received):
             if change := find_change(part, received_part, is_input=is_input):
                 return change._replace(place=place + change.place)
+        if change := _find_changed_attribute(sent, received, is_input=is_input):
+            return change
     if _own_state(sent) != _own_state(received):
         what = "time zone" if zone_of(sent) != zone_of(received) else "value"
         return Difference(sent, received, f"its {kind.__name__} would arrive with another {what}")
@@ -97,29 +103,60 @@ def _paired_parts(sent: Any, received: Any) -> Iterator[tuple[str, Any, Any]]:
     elif isinstance(sent, Mapping):
         for pairs in zip(sent.items(), received.items(), strict=False):
             yield from (("[...]", *pair) for pair in zip(*pairs, strict=True))
+        if isinstance(sent, dict) and type(sent).items is not dict.items:
+            shown = dict(sent.items())  # the forms of Django and Flask show one of the values that they hold
+            hidden = [(key, held) for key, held in dict.items(sent) if held is not shown.get(key)]
+            yield from (("[...]", held, dict.get(received, key, MISSING)) for key, held in hidden)
     elif isinstance(sent, list | tuple | deque):
         yield from ((f"[{index}]", *pair) for index, pair in enumerate(zip(sent, received, strict=False)))
     elif (fields := parts_of(sent)) is not None:
         others = parts_of(received) or {}
         yield from ((f".{name}", part, others.get(name, MISSING)) for name, part in fields.items())
-    if is_dataclass(sent) or (
-        isinstance(sent, (*JSON_TYPES, tuple, set, Mapping)) and not isinstance(sent, Enum)
-    ):
-        yield from _paired_attributes(sent, received)
 
 
-def _paired_attributes(sent: Any, received: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Like `_paired_parts`, for undeclared attributes. A cache does not count, nor a helper like a lock."""
+def _find_changed_attribute(sent: Any, received: Any, *, is_input: bool) -> Difference | None:
+    """Like `find_change`, for undeclared attributes, as `__post_init__` sets them. A cache does not count."""
+    is_plain_type = isinstance(sent, (*JSON_TYPES, tuple, set, Mapping)) and not isinstance(sent, Enum)
     declared = getattr(sent, "__dataclass_fields__", ())
-    for name, part in getattr(sent, "__dict__", {}).items():
+    for name, part in getattr(sent, "__dict__", {}).items() if is_plain_type or is_dataclass(sent) else ():
         other = vars(received).get(name, MISSING)
         is_cache = isinstance(getattr(type(sent), name, None), cached_property)
         if name in declared or name.startswith("__") or is_cache:
             continue
-        if type(part) is not type(other) or _has_equality(type(part)):
-            yield f".{name}", part, other
-        elif is_plain(state := getattr(part, "__dict__", {})):
-            yield f".{name}", state, getattr(other, "__dict__", {})
+        is_alike, has_equality = type(part) is type(other), _has_equality(type(part))
+        change = find_change(part, other, is_input=is_input) if has_equality or not is_alike else None
+        if is_alike and not (has_equality and parts_of(part)) and not _has_same_state(part, other, {}):
+            change = Difference(part, other, f"its {type(part).__name__} would be reset")
+        if change:
+            advice = _DECLARE if is_dataclass(sent) else "Convert it to a plain dict, list or the like"
+            return change._replace(place=f".{name}{change.place}", advice=advice)
+    return None
+
+
+def _has_same_state(sent: Any, received: Any, visited: dict[int, object]) -> bool:
+    """Return whether two objects that were created separately have the same state, whatever `==` says."""
+    if sent is received or id(sent) in visited or is_same_scalar(sent, received):
+        return True
+    kind = type(sent)
+    if kind is not type(received) or kind in _SCALARS:
+        return False
+    if kind is bytes or (kind in (set, frozenset) and sent == received):
+        return bool(sent == received)
+    visited[id(sent)] = sent
+    ours, theirs = _state_of(sent), _state_of(received)
+    return len(ours) == len(theirs) and all(map(_has_same_state, ours, theirs, repeat(visited), strict=False))
+
+
+def _state_of(value: Any) -> Sequence[Any]:
+    """Return what `copy` would take of an object. Of a lock or the like, only its description is known."""
+    if type(value) in (list, tuple, dict):
+        return [*value.items()] if type(value) is dict else value
+    attributes = None if _has_equality(type(value)) else getattr(value, "__dict__", None)
+    try:
+        reduced = value.__reduce_ex__(4)
+        return [attributes, *reduced[:3], *(list(items or ()) for items in reduced[3:5])]
+    except Exception:  # a class may raise anything to say that it cannot be copied
+        return [attributes, _ADDRESS.sub("", repr(value))]
 
 
 def _has_equality(kind: type) -> bool:
@@ -135,11 +172,7 @@ def _own_state(value: Any) -> object:
     if isinstance(value, datetime | time):
         return value.isoformat(), value.fold, zone_of(value)
     if isinstance(value, list | tuple | set | frozenset | deque | Mapping):
-        # A subclass of dict may show only some of what it holds, as Django's QueryDict does.
-        held = []
-        if isinstance(value, dict) and type(value).items is not dict.items:
-            held = [*map(class_of, dict.values(value))]
-        return len(value), setting_of(value), held
+        return len(value), setting_of(value)
     return None if is_dataclass(value) else value
 
 

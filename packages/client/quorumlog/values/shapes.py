@@ -4,6 +4,7 @@ meaning of these keys must not change:
     raw       only for a whole value: its annotation does not apply
     json      the part's own JSON, in place of what the annotation has made of it
     as        its class: one of `STANDARD_CLASSES`, or `module:name`. pydantic validates a model or the like
+    tuple     1 for the member of an enum whose value is a tuple, such as a status code of gRPC
     with      the factory of a defaultdict, or the maximum length of a deque
     keys      the shape of the list of its keys
     parts     pairs of a shape and the names or positions of the parts that have it, or null for all parts
@@ -19,7 +20,7 @@ that is no longer what the key applies to.
 import builtins
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
@@ -71,7 +72,7 @@ def shape_of(value: Any, received: Any, *, is_input: bool) -> Shape:
         except Exception:  # a validator or a constructor may raise anything
             return {}
     if isinstance(value, datetime | time):
-        shape |= _zone_shape(value, received)
+        shape |= {"fold": value.fold} if zone_of(value) == zone_of(received) else zone_shape(value)
     elif is_model(value):
         is_set, was_set = received.model_fields_set, value.model_fields_set
         shape |= {"unset": sorted(is_set - was_set), "set": sorted(was_set - is_set)}
@@ -85,25 +86,27 @@ def shape_of(value: Any, received: Any, *, is_input: bool) -> Shape:
 def _add_class(shape: Shape, value: Any, received: Any) -> Any:
     """Name a value's class in its shape, and return what the rest of the shape will be applied to."""
     kind = class_of(value)
-    is_collection = _is_collection(kind)
-    if type(received) not in JSON_TYPES and not (is_collection and _is_collection(type(received))):
+    has_items = is_collection(kind)
+    if type(received) not in JSON_TYPES and not (has_items and is_collection(type(received))):
         text = to_stored_json(value)
         if not (isinstance(value, type(received)) or value == received or text == to_stored_json(received)):
             raise ValueError("its class keeps this part out of its JSON")
         shape["json"], received = json.loads(text), json.loads(text)
         if kind is type(received):
             return received
-    if is_collection and (not _is_collection(type(received)) or _is_mapping(value) != _is_mapping(received)):
+    if has_items and (not is_collection(type(received)) or _is_mapping(value) != _is_mapping(received)):
         raise ValueError("it would not arrive as a collection of its kind")
     shape["as"] = _name(kind)
     if (setting := setting_of(value)) is not None:
         shape["with"] = setting if isinstance(setting, int) else _name(setting)
-    return received if is_collection else _create(kind, received)
+    if isinstance(value, Enum) and type(value.value) is tuple and not has_items:
+        shape["tuple"], received = 1, tuple(received)
+    return received if has_items else _create(kind, received)
 
 
-def _zone_shape(value: datetime | time, received: datetime | time) -> Shape:
+def zone_shape(value: datetime | time) -> Shape:
     zone, shape = value.tzinfo, dict[str, Any](fold=value.fold)
-    if zone is None or zone_of(value) == zone_of(received):
+    if zone is None:
         return shape
     if isinstance(zone, timezone):
         offset, *name = zone.__getinitargs__()  # type: ignore[attr-defined]
@@ -112,22 +115,32 @@ def _zone_shape(value: datetime | time, received: datetime | time) -> Shape:
 
 
 def _part_shapes(value: Any, received: Any, *, is_input: bool) -> list[Any]:
-    """Return the shapes of a value's parts. Equal ones are listed once, since rows tend to be alike."""
-    received_parts = _parts(received)
+    """Return the shapes of a value's parts."""
+    received_parts = ordered_parts(received)
     if isinstance(value, set | frozenset):
         by_json = {to_stored_json(item): item for item in value}
         parts = [by_json.get(to_stored_json(item), item) for item in received_parts.values()]
-    elif _is_collection(type(value)):
-        parts = [*_parts(value).values()]
+    elif is_collection(type(value)):
+        parts = [*ordered_parts(value).values()]
     else:
-        own = _parts(value)
+        own = ordered_parts(value)
         parts = [own.get(name, part) for name, part in received_parts.items()]
+    shapes = [
+        (path_key(key, position), shape_of(part, received_part, is_input=is_input))
+        for position, (part, (key, received_part)) in enumerate(
+            zip(parts, received_parts.items(), strict=False)
+        )
+    ]
+    return group_shapes(shapes, are_items=is_collection(type(value)) and len(shapes) == len(parts))
+
+
+def group_shapes(shapes: Sequence[tuple[str | int, Shape]], *, are_items: bool) -> list[Any]:
+    """Return `parts` from the place and shape of each. Equal ones, as of rows, are listed once."""
     groups: dict[str, tuple[Shape, list[str | int]]] = {}
-    for position, (part, (key, received_part)) in enumerate(zip(parts, received_parts.items(), strict=False)):
-        if shape := shape_of(part, received_part, is_input=is_input):
-            groups.setdefault(repr(shape), (shape, []))[1].append(path_key(key, position))
-    has_items = _is_collection(type(value))
-    return [[shape, None if has_items and len(at) == len(parts) else at] for shape, at in groups.values()]
+    for place, shape in shapes:
+        if shape:
+            groups.setdefault(repr(shape), (shape, []))[1].append(place)
+    return [[shape, None if are_items and len(at) == len(shapes) else at] for shape, at in groups.values()]
 
 
 class Restorer(NamedTuple):
@@ -144,10 +157,10 @@ class Restorer(NamedTuple):
         if "json" in shape and self.is_own:
             value = deepcopy(shape["json"])
         is_unconverted = type(value) in JSON_TYPES and value is not None
-        kind = self._find(shape.get("as")) if is_unconverted or _is_collection(type(value)) else None
-        if kind is not None and is_unconverted and not _is_collection(kind):
-            value = _create(kind, value)
-        if _is_collection(type(value)) and (kind is not None or "keys" in shape or "parts" in shape):
+        kind = self._find(shape.get("as")) if is_unconverted or is_collection(type(value)) else None
+        if kind is not None and is_unconverted and not is_collection(kind):
+            value = _create(kind, tuple(value) if "tuple" in shape else value)
+        if is_collection(type(value)) and (kind is not None or "keys" in shape or "parts" in shape):
             return self._restore_collection(value, shape, kind)
         if "parts" in shape:
             value = self._restore_fields(value, shape)
@@ -171,7 +184,7 @@ class Restorer(NamedTuple):
         }
 
     def _restore_fields(self, record: Any, shape: Shape) -> Any:
-        fields = _parts(record)
+        fields = ordered_parts(record)
         restored = self._restored_parts(fields, shape)
         if isinstance(record, tuple):
             return record._make((dict(fields) | restored).values())  # type: ignore[attr-defined]
@@ -180,11 +193,11 @@ class Restorer(NamedTuple):
         return record
 
     def _restore_collection(self, value: Any, shape: Shape, kind: type | None) -> Any:
-        parts = _parts(value)
+        parts = ordered_parts(value)
         items: Any = [*(dict(parts) | self._restored_parts(parts, shape)).values()]
         if _is_mapping(value):
             items = dict(zip(self.restore([*parts], shape.get("keys", {})), items, strict=True))
-        if kind is not None and _is_collection(kind) and issubclass(kind, Mapping) == _is_mapping(value):
+        if kind is not None and is_collection(kind) and issubclass(kind, Mapping) == _is_mapping(value):
             setting: Any = shape.get("with")
             setting = self._find(setting) if isinstance(setting, str) else setting
         else:
@@ -231,17 +244,17 @@ def _create(kind: type, plain: Any) -> Any:
     return None if kind is NoneType else kind(scalar)  # type: ignore[call-arg]
 
 
-def _is_collection(kind: type) -> bool:
+def is_collection(kind: type) -> bool:
     """Return whether a class is created from its items. A named tuple is created from its fields."""
-    is_collection = issubclass(kind, list | tuple | set | frozenset | deque | Mapping)
-    return is_collection and not hasattr(kind, "_field_defaults")
+    has_items = issubclass(kind, list | tuple | set | frozenset | deque | Mapping)
+    return has_items and not hasattr(kind, "_field_defaults")
 
 
 def _is_mapping(value: Any) -> bool:
     return isinstance(value, Mapping)
 
 
-def _parts(value: Any) -> Mapping[Any, Any]:
+def ordered_parts(value: Any) -> Mapping[Any, Any]:
     """Return the items or fields of a value. Those of a set have the same order in every process."""
     if isinstance(value, set | frozenset):
         return dict(enumerate(sorted(value, key=to_stored_json)))

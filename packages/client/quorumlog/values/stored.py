@@ -16,10 +16,11 @@ from .equality import JSON_TYPES, MASKED_REMEDY, Difference, differences
 from .errors import InvalidValue, NotStorable
 from .migrations import STANDARD_TYPES, LostPart, decode_corrected, without_lost_parts
 from .parts import format_path, is_model, parts_of, walk
+from .plain_forms import PlainForms
 from .sameness import find_change, is_mismatch, is_plain
 from .shapes import Restorer, shape_of
 
-_ANNOTATE: Final = "Annotate it with its exact type, or define that class once, at module level"
+_CONVERT: Final = "Convert it to JSON, a dataclass or a model. Define a class of your own at module level"
 _USE_ZONEINFO: Final = "Convert it to a ZoneInfo, or to UTC"
 
 
@@ -111,6 +112,24 @@ class _Mismatch(_Refusal):
 
 def _encode(value: Any, what: str, annotation: Any, *, is_input: bool) -> tuple[str, Shape]:
     try:
+        return _encode_exactly(value, what, annotation, is_input=is_input)
+    except NotStorable:
+        plain = value
+        with suppress(Exception):  # it may contain itself
+            plain = PlainForms(_is_storable).replace(value)
+        if plain is value:
+            raise
+    return _encode_exactly(plain, what, annotation, is_input=is_input)
+
+
+def _is_storable(value: Any) -> bool:
+    with suppress(NotStorable):
+        return bool(_encode_exactly(value, "", Any, is_input=False))
+    return False
+
+
+def _encode_exactly(value: Any, what: str, annotation: Any, *, is_input: bool) -> tuple[str, Shape]:
+    try:
         if is_plain(value):
             text = to_text(value)
             if not is_converted(annotation):
@@ -171,7 +190,7 @@ def _check_shape(value: Any, text: str, annotation: Any, shape: Shape, *, is_inp
     except InvalidValue as error:
         change = find_change(value, received, is_input=is_input)
         is_zone = change is not None and change.change.endswith("zone")
-        raise _Refusal("", f"it is {error}. {_USE_ZONEINFO if is_zone else _ANNOTATE}") from None
+        raise _Refusal("", f"it is {error}. {_USE_ZONEINFO if is_zone else _CONVERT}") from None
     if change := find_change(value, received, is_input=is_input):
         refusal = _Mismatch if is_mismatch(change.sent, change.received) else _Refusal
         raise refusal(change.place, f"{change.change}. {_remedy(change)}")

@@ -6,7 +6,7 @@ from typing import Any, Self, overload
 
 from ..acks import Ack
 from ..tls import File
-from .calls.service_client import Status
+from .calls.service_client import Status, WorkflowPage
 from .client import Transactional, Typed, WorkflowClient
 from .runtime import background
 
@@ -119,6 +119,13 @@ class SyncWorkflowClient(Transactional):
     def status(self, gid: str) -> Status:
         """Return "running", "needs attention", "succeeded", "rolled back" or "stopped", without waiting."""
         return _call(lambda: self._client.status(gid))
+
+    def list(
+        self, *, status: str = "", function: str = "", tag: str = "", limit: int = 100, cursor: str = ""
+    ) -> WorkflowPage:
+        """Return a page of the service's workflows that meet all the given conditions, newest first."""
+        filters = {"status": status, "function": function, "tag": tag}
+        return _call(lambda: self._client.list(**filters, limit=limit, cursor=cursor))
 
     def progress(self, gid: str, *, returns: Any = Any) -> Any:
         """Return the latest value of `set_progress`, converted to `returns`; None if there is none."""

@@ -20,7 +20,7 @@ from ..tls import File, TlsFiles
 from ..values import result_type
 from .blocking import SyncRun, SyncWorkflow
 from .calls.requests import Call, check_gid, message_fields
-from .calls.service_client import ServiceClient, Status
+from .calls.service_client import ServiceClient, Status, WorkflowPage
 from .execution.state import DATA_BYTES_MAX
 from .journal.connection import HttpTransport, Transport
 from .run import Run
@@ -341,6 +341,22 @@ class WorkflowClient(Transactional):
     async def status(self, gid: str) -> Status:
         """Return "running", "needs attention", "succeeded", "rolled back" or "stopped", without waiting."""
         return await self.client.status(gid)
+
+    async def list(
+        self, *, status: str = "", function: str = "", tag: str = "", limit: int = 100, cursor: str = ""
+    ) -> WorkflowPage:
+        """Return a page of the service's workflows that meet all the given conditions, newest first.
+
+        Finished workflows are listed until their retention ends. In a workflow, call this inside a step.
+
+        Args:
+            status: What `status` returns for them.
+            function: The name of their function.
+            tag: One of the tags of their start.
+            limit: The size of the page, up to 1,000.
+            cursor: The `cursor` of the previous page, which had the same conditions.
+        """
+        return await self.client.find({"status": status, "function": function, "tag": tag}, limit, cursor)
 
     async def progress(self, gid: str, *, returns: Any = Any) -> Any:
         """Return the latest value of `Run.set_progress`, converted to `returns`; None if there is none."""

@@ -1,7 +1,9 @@
 """The options of workflows and steps: limits, retry policies and schedules."""
 
+import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from inspect import iscoroutine, iscoroutinefunction
 from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
@@ -9,8 +11,12 @@ from .._protocol.backoff import backoff_s
 from ..errors import find_refusals
 from ..prefix_headers import PrefixHeaders
 from .serialization.arguments import check_name
+from .serialization.refusals import describe_bug
+from .signals import NotRecorded
 
 SECONDS_MAX: Final = 1_000 * 365 * 86_400
+
+logger = logging.getLogger("quorumlog.workflows")
 
 
 class Limits(NamedTuple):
@@ -42,17 +48,19 @@ class Retry:
         first_s: The backoff after the first failure, in seconds. It doubles each time, and has jitter.
         max_s: The longest backoff. Defaults to 60 seconds, or to `first_s` if that is longer.
         final: A class of errors that a retry would not help, or a tuple of them, as for `except`. At such an
-            error, the step raises `StepFailed` at once.
+            error, the step raises `StepFailed` at once. Or a function that returns whether an error is final.
+            It gets the error as it was raised, must not block, and is not called in a replay. If it raises,
+            that is logged, and the error is not final.
 
     Raises:
         ValueError: A value is out of range.
-        TypeError: `final` has something other than exception classes.
+        TypeError: `final` is neither exception classes nor a plain function.
     """
 
     attempts: int | None = None
     first_s: float = 0.5
     max_s: float | None = None
-    final: type[Exception] | tuple[type[Exception], ...] = ()
+    final: type[Exception] | tuple[type[Exception], ...] | Callable[[Any], object] = ()
 
     def __post_init__(self) -> None:
         if self.attempts is not None and self.attempts not in range(1, 1_001):
@@ -60,12 +68,26 @@ class Retry:
         if not (0 <= self.first_s < inf and 0 <= (self.max_s or 0) < inf):
             raise ValueError("first_s and max_s must be finite, non-negative numbers of seconds")
         kinds: tuple[object, ...] = self.final if isinstance(self.final, tuple) else (self.final,)
-        if not all(isinstance(kind, type) and issubclass(kind, Exception) for kind in kinds):
-            raise TypeError("final must be an exception class, or a tuple of them")
+        are_classes = all(isinstance(kind, type) and issubclass(kind, Exception) for kind in kinds)
+        is_function = callable(self.final) and not isinstance(self.final, type)
+        if not (are_classes or is_function) or iscoroutinefunction(self.final):
+            raise TypeError("final must be an exception class, a tuple of them, or a plain function")
 
     def is_final(self, error: Exception) -> bool:
         """Internal: return whether an error is final, also inside an exception group."""
-        return bool(self.final and find_refusals(error, lambda each: isinstance(each, self.final)))
+        return self.final != () and bool(find_refusals(error, self._accepts))
+
+    def _accepts(self, error: BaseException) -> bool:
+        if isinstance(self.final, type | tuple):
+            return isinstance(error, self.final)
+        try:
+            if iscoroutine(answer := self.final(error)):
+                answer.close()
+                raise TypeError("it must not return a coroutine")
+            return bool(answer)
+        except (Exception, NotRecorded) as bug:
+            logger.warning("`final` has raised %s, so the step is retried", describe_bug(bug))
+            return False
 
     def backoff_s(self, retries: int) -> float:
         """Internal: return how long to wait after this many retries."""

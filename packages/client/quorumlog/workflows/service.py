@@ -18,6 +18,7 @@ from ..io import LoopIo
 from ..prefix_headers import Headers, PrefixHeaders
 from ..tls import File, TlsFiles
 from ..values import result_type, signature_of
+from ..values.classes import WORKFLOW_PACKAGES, package_of
 from .calls.requests import Call
 from .calls.service_client import Status, not_running
 from .execution.state import Environment
@@ -362,6 +363,7 @@ class Workflows:
         if name in self._functions:
             raise ValueError(f"{self._settings.service} already has a workflow named {name}")
         self._set_hidden(name, self._hide_values.get("") if hide_values is None else hide_values)
+        WORKFLOW_PACKAGES.add(package_of(function.__module__))
         self._functions[name] = Definition(function, limits, may_suspend, self._headers)
         return Workflow(self, function, limits)
 

@@ -27,6 +27,11 @@ class NotRecorded(BaseException):
     It bypasses `except Exception`, whose fallback would differ from what plain Python does.
     """
 
+    def __init__(self, text: str, step: str = "") -> None:
+        super().__init__(text)
+        self.step = step
+        """The id of the step that has raised the error."""
+
 
 class Halted(Exception):
     """The workflow cannot continue. Never raised into its function."""

@@ -8,7 +8,7 @@ import asyncio
 import os
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -256,6 +256,17 @@ async def broken(run: Run) -> None:
     if DEPLOY != "right":
         raise KeyError("old")  # at: broken
     await wait(run)
+
+
+def decline() -> None:
+    raise Refused("no")
+
+
+@flows.workflow
+async def uncaught(run: Run) -> None:
+    with suppress(*() if IS_WRONG else (Refused,)):
+        await run.step(decline)  # at: uncaught
+    await run.step(hang)
 
 
 @flows.workflow

@@ -25,6 +25,7 @@ from tests.support.coordinator.guarded import TOKENS
 
 SHOP = Path(__file__).with_name("shop.py")
 WAITS = {"in_step": "begun", "tainted": "begun", "rolling_back": "rollback", "broken": "done"}
+WAITS |= {"uncaught": "refused"}
 WAITS |= {"parent": "child", "packed": "child", "new_argument-queued": ""}
 WAITS |= {"branches": "wait wait", "stalled": "wait done"}
 """The last kinds of entries that the old code records, unless that is one `wait`."""
@@ -70,7 +71,7 @@ def all_wait(url: str) -> bool:
         rest = workflows_of(url, "shop", gid=gid, seen=len(each["entries"])) if gid == "long" else [each]
         if Counter(WAITS.get(gid, "wait").split()) - Counter(entry["kind"] for entry in rest[0]["entries"]):
             return False
-    return len(by_id) == 37 and by_id["broken"]["halted"]
+    return len(by_id) == 38 and by_id["broken"]["halted"]
 
 
 @pytest.fixture(autouse=True)
@@ -130,6 +131,11 @@ FINDINGS = [
     ("lost_undo", "would_halt", "(only if the workflow is rolled back)"),
     ("new_field", "would_halt", "step 02, charge, now receives a renamed field"),
     ("new_price", "at_risk", "step 01, charge, now receives data that differs"),
+    (
+        "uncaught",
+        "at_risk",
+        "rolled back, since its function raises. A deploy alone replays the error of step 01",
+    ),
     ("broken", "halted", "KeyError: 'old'"),
 ]
 
@@ -146,9 +152,9 @@ def test_the_findings_are_grouped_and_counted(wrong) -> None:
     assert "no workflow called renamed" in wrong.groups["renamed"]["cause"]
     assert wrong.groups["bug"]["ids"] == ["bug", "bug-2"]
     assert wrong.groups["new_argument"]["ids"] == ["new_argument", "new_argument-queued"]
-    counts = {"would_halt": 16, "unchecked": 1, "at_risk": 1, "halted": 1, "passed": 7}
+    counts = {"would_halt": 16, "unchecked": 1, "at_risk": 2, "halted": 1, "passed": 7}
     assert (wrong.status, wrong.report["counts"]) == (1, counts)
-    assert wrong.err.startswith("replaying shop: 0 of 26 workflows\n")
+    assert wrong.err.startswith("replaying shop: 0 of 27 workflows\n")
 
 
 @pytest.mark.slow
@@ -160,7 +166,7 @@ def test_the_same_deploy_passes_once_it_is_right() -> None:
         "already halted  1      broken    -      broken",
         "    its journal replays with this code",
         "",
-        "shop: 1 already halted, 25 passed",
+        "shop: 1 already halted, 26 passed",
     ]
 
 

@@ -55,6 +55,7 @@ _SENT_AGAIN: Final = (
 class Client(Protocol):
     """The requests of a `ServiceClient` that go straight to the coordinator."""
 
+    service: str
     is_closed: bool
 
     def is_in(self, cluster: Cluster) -> bool: ...
@@ -204,7 +205,9 @@ class ChildCall:
     async def _perform_wait(self, entry: Entry, request: Request) -> Ended:
         ended = await self._perform(entry, request)
         assert ended is not None
-        return ended
+        # Only the service's own workers may name a class to import, and only a step raises it.
+        is_own = self._is_same_cluster and self._client.service == self._execution.service
+        return ended if is_own and isinstance(self._caller, Attempts) else ended._replace(refusal="")
 
     async def _perform(self, entry: Entry, request: Request, detail: str = "") -> Ended | None:
         """Make a call, or replay it. Raises Gone."""

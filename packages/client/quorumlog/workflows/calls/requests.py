@@ -1,16 +1,19 @@
 """Validation and encoding of requests that start a workflow or send it a message."""
 
+import json
+import logging
 import re
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from ..._protocol import fingerprints
-from ..._protocol.commands import read_tags
+from ..._protocol.commands import read_tags, shape_bytes_max
 from ..._protocol.errors import BadRequest
 from ..._protocol.fields import Fields
 from ...errors import Rejected
-from ...values import NotStorable, parameters_of, to_json
+from ...values import NotStorable, message_shape, parameters_of, to_json
 from ..options import Limits
 from ..serialization.arguments import (
     check_name,
@@ -20,6 +23,8 @@ from ..serialization.arguments import (
 )
 
 _GID: Final = re.compile(r"(?!\.\.?$)\S{1,128}")
+
+logger = logging.getLogger("quorumlog.workflows")
 
 
 class Call(NamedTuple):
@@ -87,15 +92,16 @@ def check_gid(gid: str) -> None:
         )
 
 
-def encode_event(value: Any) -> str:
-    """Return an event as JSON, or raise NotStorable.
+def event_fields(name: str, value: Any) -> dict[str, str]:
+    """Encode an event, or raise NotStorable.
 
     If the value can be read without `returns=`, model fields are stored by name rather than by alias.
     """
     try:
-        return to_json(value, "an event", Any)
+        data = to_json(value, "an event", Any)
     except NotStorable:
-        return to_json(value, "an event")
+        data = to_json(value, "an event")
+    return {"event": name, **_with_shape(value, data)}
 
 
 def message_fields(name: str, value: Any, message_id: str | None) -> dict[str, str]:
@@ -103,4 +109,15 @@ def message_fields(name: str, value: Any, message_id: str | None) -> dict[str, s
     message_id = secrets.token_hex(12) if message_id is None else message_id
     check_name(name, "the name of a message")
     check_name(message_id, "the id of a message")
-    return {"name": name, "message_id": message_id, "data": to_json(value, "a message")}
+    return {"name": name, "message_id": message_id, **_with_shape(value, to_json(value, "a message"))}
+
+
+def _with_shape(value: Any, data: str) -> dict[str, str]:
+    """Return the fields for a value's JSON and its shape. The shape is never a reason to refuse a value."""
+    shape = ""
+    with suppress(RecursionError, ValueError):  # a part that is not sent may lead anywhere
+        shape = json.dumps(found, separators=(",", ":")) if (found := message_shape(value)) else ""
+    if len(shape) > shape_bytes_max(data):
+        logger.warning("a value is sent as plain JSON: its unset fields and zones take %d bytes", len(shape))
+        shape = ""
+    return {"data": data, "shape": shape} if shape else {"data": data}

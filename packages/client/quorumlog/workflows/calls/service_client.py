@@ -15,9 +15,10 @@ from contextvars import Context
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple, get_args
 
 from ..._protocol.backoff import backoff_s
+from ..._protocol.limits import LISTED_MAX
 from ..._protocol.starts import WITH_FINGERPRINT
 from ..._protocol.trace_context import trace_fields
 from ...acks import Ack, read_ack
@@ -42,7 +43,7 @@ from ..runtime.slots import Slots
 from ..serialization.arguments import are_equal_arguments, untyped
 from ..steps.branches import Branch
 from .child_calls import ChildCall
-from .requests import Call, check_gid, encode_event, message_fields
+from .requests import Call, check_gid, event_fields, message_fields
 
 Status = Literal["running", "needs attention", "succeeded", "rolled back", "stopped"]
 """A workflow's status. "running" includes being queued, waiting and being compensated. "needs attention"
@@ -60,6 +61,20 @@ Outcome = Ended | Exception | None
 """A workflow's outcome in this process, or the error that halted it. None means "query the coordinator"."""
 
 
+class ListedWorkflow(NamedTuple):
+    id: str
+    function: str
+    status: Status
+    tags: list[str]
+
+
+class WorkflowPage(NamedTuple):
+    """A page of workflows, newest first. `cursor` leads to the next page, and is "" on the last."""
+
+    workflows: list[ListedWorkflow]
+    cursor: str
+
+
 class ServiceClient:
     """Sends requests concerning one service's workflows. Its public methods raise TransactionError."""
 
@@ -68,7 +83,7 @@ class ServiceClient:
     ) -> None:
         """Create a client whose tasks all run in a copy of `context`."""
         self.connection = Connection(transport, service)
-        self._service = service
+        self.service = service
         self.cluster = cluster
         self._context = context
         self._slots = Slots(slots)
@@ -211,7 +226,7 @@ class ServiceClient:
     # --- other requests -------------------------------------------------------------------------------------
 
     async def send_event(self, gid: str, event: str, value: Any) -> Ack:
-        return await self._send(gid, "send", {"event": event, "data": encode_event(value)})
+        return await self._send(gid, "send", event_fields(event, value))
 
     async def send_message(self, gid: str, name: str, value: Any, message_id: str | None) -> Ack:
         if message_id is None and isinstance(current_caller(), Branch):
@@ -239,6 +254,18 @@ class ServiceClient:
             return "needs attention" if answer.get("needs_attention") else "running"
         ended = Ended.of(answer)
         return "succeeded" if ended.succeeded else "stopped" if ended.is_stopped else "rolled back"
+
+    async def find(self, filters: Mapping[str, str], limit: int, cursor: str) -> WorkflowPage:
+        """Return a page. The coordinator limits its work for one request, so a page may take several."""
+        if filters["status"] not in ("", *get_args(Status)) or limit not in range(1, LISTED_MAX + 1):
+            raise ValueError(f"status must be one of {get_args(Status)}, and limit from 1 to {LISTED_MAX}")
+        found: list[ListedWorkflow] = []
+        while True:
+            request = {**filters, "limit": limit - len(found), "cursor": cursor}
+            page = await self.connection.request("list", request)
+            found += (ListedWorkflow(*map(each.get, ListedWorkflow._fields)) for each in page["workflows"])
+            if not (cursor := page["cursor"]) or len(found) >= limit:
+                return WorkflowPage(found, cursor)
 
     async def progress(self, gid: str, returns: Any) -> Any:
         return from_stored((await self.send_read(gid, {"do": "progress"}))["data"], returns, is_own=False)
@@ -278,7 +305,7 @@ class ServiceClient:
 
     def _check_open(self) -> None:
         if self.is_closed:
-            raise not_running(self._service)
+            raise not_running(self.service)
 
 
 def not_running(service: str) -> RuntimeError:
@@ -300,6 +327,8 @@ def _decode_result(gid: str, ended: Ended, returns: Any, *, is_own: bool) -> Any
         error = (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
         if ended.may_be_committed is not None:
             error.may_be_committed = ended.may_be_committed
+        if ended.refusal and current_caller():
+            error._refusal = ended.refusal
         raise error
     if current_caller() is None:
         read_ack(ended.ack, gid)

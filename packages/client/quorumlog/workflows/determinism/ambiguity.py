@@ -19,8 +19,9 @@ from ..._protocol.entries import FINGERPRINT_ORDERED, Entry
 from ..._protocol.frozen_names import is_secret_name
 from ..._protocol.holds import DIFFERS
 from ..._protocol.redaction import redact
+from ...values.classes import package_of
 from ..introspection.functions import globals_of
-from ..introspection.shared_state import is_library, package_of
+from ..introspection.shared_state import is_library
 from ..introspection.snapshots import are_equal
 from ..replay.identity import step_name
 from ..signals import Nondeterminism

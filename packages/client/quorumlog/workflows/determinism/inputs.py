@@ -32,9 +32,9 @@ from uuid import UUID
 
 from ..._protocol.frozen_names import is_credential_name
 from ...values import parameters_of
+from ...values.classes import package_of
 from ...values.parts import field_names, has_default
 from ..introspection.functions import closure_of, positional_defaults, unwrap
-from ..introspection.shared_state import package_of
 from ..introspection.snapshots import SMALL_ITEMS_MAX
 
 VALUES_MAX: Final = 64

@@ -29,6 +29,7 @@ from ...outages import Health, Permit, health_of
 from ...tracing import has_tracer, span
 from ...values import NotStorable
 from ..determinism.mutations import LOST
+from ..introspection.lines import definition_of
 from ..introspection.tasks import places_in_traceback, start_task
 from ..journal.journal import Journal
 from ..options import SECONDS_MAX
@@ -37,7 +38,7 @@ from ..replay.outcomes import stopped_fields
 from ..replay.scopes import Operation, Work
 from ..serialization.exceptions import text_of
 from ..serialization.failures import failure_fields
-from ..serialization.refusals import encode_class
+from ..serialization.refusals import refusal_fields
 from ..signals import Gone, Halted, Held, NotRecorded, ResultLost
 from .children import Resends
 from .restores import check_refusal
@@ -312,8 +313,11 @@ class Attempts:
                 result = await self.execution.redelivery.attempt(
                     self.operation, self._call_with_restore_check, is_undo=self.is_undo
                 )
-        except (NotStorable, InvalidUsage, NotRecorded) as error:  # no retry would help
-            raise Halted(f"{step} in step {self.operation.id}: {error}") from error
+        except NotRecorded as error:
+            raise self.execution.not_recorded_error(error) from error
+        except (NotStorable, InvalidUsage) as error:  # no retry would help
+            line = definition_of(self.operation.function, self.execution.function)
+            raise Halted(f"{step} in step {self.operation.id}: {error}{line.remark}") from error
         except Exception as error:
             refusals = find_refusals(error, lambda each: isinstance(each, RolledBack))
             if self.is_undo or not refusals:
@@ -324,10 +328,10 @@ class Attempts:
         if isinstance(result, Entry):  # the outcome of a call to another workflow
             return {name: getattr(result, name) for name in ("kind", "data", "error", "may_be_committed")}
         try:
-            return {
-                "kind": "done",
-                "data": self.execution.encode(result, f"the result of {step}", self._work.returns),
-            }
+            data = self.execution.encode(
+                result, f"the result of {step}", self._work.returns, self.operation.function
+            )
+            return {"kind": "done", "data": data}
         except Halted as error:
             raise ResultLost(
                 f"{error}. Step {self.operation.id} was executed, and a retry executes it again: fix the"
@@ -362,7 +366,8 @@ class Attempts:
         return {
             "kind": "refused",
             "data": text_of(first),
-            "error": encode_class(first),
+            **refusal_fields(first),
+            "metadata": first._refusal if isinstance(first, RolledBack) else "",
             "unsure": int(is_unsure),
             "undo": step.undo if is_unsure else "",
             "may_be_committed": int(may_be_committed),

@@ -36,7 +36,7 @@ from ..replay.outcomes import Ended
 from ..replay.replay import Replay
 from ..replay.scopes import Operation
 from ..serialization.exceptions import text_of
-from ..serialization.refusals import describe_bug, reason_to_roll_back
+from ..serialization.refusals import describe_bug, encode_for_parent, reason_to_roll_back
 from ..signals import Cancelled, Continued, Gone, Halted, Held, NotRecorded, ResultLost
 from .attempts import Attempts, failure_entry, guard_cancellation
 from .restores import check_barriers, check_rollback, resent_hold_error
@@ -210,8 +210,8 @@ class Execution(ExecutionState):
         elif error := (RuntimeError("its task was cancelled") if task.cancelled() else task.exception()):
             request = _find_continue_request(error)
             reason_or_none = await self._continue(request) if request else reason_to_roll_back(error)
-            if isinstance(error, NotRecorded):
-                raise Halted(str(error)) from error
+            if isinstance(lost := _unwrap(error), NotRecorded):
+                raise self.not_recorded_error(lost) from lost
             if reason_or_none is None:
                 raise error if isinstance(error, Exception) else RuntimeError(f"it has raised {error!r}")
             reason = reason_or_none
@@ -376,10 +376,12 @@ class Execution(ExecutionState):
         replay = self.replay
         if replay.rollback is None:
             is_busy = self.running or self.overdue or self.children.ids or not self.journal.is_idle
-            if not (is_busy or self._new_rollback().compensations()):
+            error = None if function.cancelled() else function.exception()
+            refusal = encode_for_parent(error) if error else ""
+            if not (is_busy or refusal or self._new_rollback().compensations()):
                 return
             replay.record_closures()
-            self.journal.append(Entry("rollback", data=reason))
+            self.journal.append(Entry("rollback", data=reason, metadata=refusal))
             self.journal.set_status("aborting", reason)
             await self.until(lambda: replay.rollback is not None)
         assert replay.rollback is not None
@@ -634,7 +636,12 @@ class Execution(ExecutionState):
 
 
 def _find_continue_request(error: BaseException) -> Continued | None:
-    """Return the exception raised by `continue_as_new`, unwrapping any `asyncio.TaskGroup` group."""
+    """Return the exception raised by `continue_as_new`."""
+    return request if isinstance(request := _unwrap(error), Continued) else None
+
+
+def _unwrap(error: BaseException) -> BaseException:
+    """Return an error without the groups that any `asyncio.TaskGroup` has put around it."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
-    return error if isinstance(error, Continued) else None
+    return error

@@ -18,6 +18,7 @@ from ...throttle import Throttle
 from ...values import InvalidValue, NotStorable, from_json_strict, to_stored, to_stored_result
 from ..determinism.comparison import Comparison
 from ..determinism.mutations import TaskActivity, UnusableResults
+from ..introspection.lines import definition_of, error_stack, find_user_line
 from ..introspection.snapshots import SnapshotCache
 from ..journal.connection import Answer, Cluster
 from ..journal.journal import Journal
@@ -25,7 +26,7 @@ from ..migrations.legacy import Legacy
 from ..options import Definition
 from ..replay.replay import Replay
 from ..replay.scopes import Lock, Operation
-from ..signals import Gone, Halted, Held
+from ..signals import Gone, Halted, Held, NotRecorded
 from .children import Children
 from .health import Health
 from .lost_steps import LostSteps
@@ -39,6 +40,10 @@ ALL_DATA_BYTES_MAX: Final = 6 << 20
 STALL_S: Final = 10.0
 """A replay that waits this long for its function is flagged for attention, but keeps waiting."""
 
+_RERUN_ADVICE: Final = (
+    "A deploy alone replays the error of step {id}, which rolls the workflow back unless it is caught. To run"
+    " that step again, stop the old workers, run `{rerun}`, and then start the new ones"
+)
 _OVERDUE_MESSAGE: Final = (
     "it is waiting for step {name}, which has timed out but is still running. A thread cannot be"
     " stopped: unblock it, or restart the worker"
@@ -112,6 +117,7 @@ class ExecutionState:
         self.lost_steps = LostSteps(proxy(self), claimed.get(step_rows.LIST_FIELD, 0))
         self.holds: set[str] = {*claimed.get("holds", ())}
         """The holds that the workflow must wait for after a restore from a backup."""
+        self.service = ""
         self.cluster: Cluster = None
         """The workflow's cluster. Only workflows in the same cluster can be its children."""
         self.function: Callable[..., Any] | None = None
@@ -171,6 +177,26 @@ class ExecutionState:
         summary = text.partition(":")[0]
         return summary if self.hides_values and summary != "nondeterminism" else text
 
+    def not_recorded_error(self, error: NotRecorded) -> Halted:
+        """Return the halt for code that has read a lost part of an error."""
+        line, rerun = find_user_line(self.function, [error_stack(error)]), self.rerun_advice(error.step)
+        advice = rerun and f"Read it inside the step, and return it. {rerun}"
+        return Halted(f"{error}{line.remark}. {advice or 'Deploy code that does without it'}")
+
+    def rerun_advice(self, step_id: str) -> str:
+        """Return how corrected code gets past the recorded error of a step, or "" if it cannot rerun."""
+        if not step_id or self.replay.has_rollback or self.children.children_of_step(step_id):
+            return ""
+        rerun = tx_command("rerun", self.gid, options=f"--from {step_id} --reason TEXT")
+        return _RERUN_ADVICE.format(id=step_id, rerun=rerun)
+
+    def invalid_value_error(self, subject: str, error: Exception, step: object = None) -> Halted:
+        """Return the halt for a stored value that the annotations of a step or the workflow reject."""
+        advice = "Deploy code whose annotation accepts it"
+        if validator := isinstance(error, InvalidValue) and error.validator:
+            advice = f"The validator {validator} runs in every replay. Move that check to a step, and deploy"
+        return Halted(f"{subject} is {error}{definition_of(step, self.function).remark}. {advice}")
+
     # --- what steps store -----------------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
@@ -188,17 +214,20 @@ class ExecutionState:
         if operation.work is not None and operation.work.retry.attempts is not None:
             self.append(Entry("attempt", operation.id, attempts=number - 1))
 
-    def encode(self, value: Any, subject: str, annotation: Any, *, is_final: bool = False) -> str:
-        """Return a step's result in its stored form, or with `is_final` the workflow's. Raises Halted if it
-        is not storable or too large."""
+    def encode(
+        self, value: Any, subject: str, annotation: Any, step: object = None, *, is_final: bool = False
+    ) -> str:
+        """Return the result of the function `step` in its stored form, or with `is_final` the workflow's.
+        Raises Halted if it is not storable or too large."""
         try:
             data = (to_stored_result if is_final else to_stored)(value, subject, annotation)
         except NotStorable as error:
-            raise Halted(str(error)) from None
+            raise Halted(f"{error}{definition_of(step, self.function).remark}") from None
         if not self.reserve_space(data):
             raise Halted(
                 f"{subject} is {len(data)} bytes as JSON. The limits are {DATA_BYTES_MAX} per result and"
                 f" {ALL_DATA_BYTES_MAX} in total. Store it elsewhere, and return a reference"
+                + definition_of(step, self.function).remark
             )
         return data
 

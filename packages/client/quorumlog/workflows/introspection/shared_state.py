@@ -4,17 +4,15 @@ State is shared if it is reachable from a function's globals or closure, as in `
 """
 
 import gc
-import os
-import re
 import sys
-import sysconfig
 from collections import deque
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextvars import copy_context
-from functools import cache, cached_property, lru_cache
+from functools import cached_property, lru_cache
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any, Final
 
+from ...values.classes import is_installed, package_of
 from .functions import closure_of, globals_of, unwrap
 
 VISITS_MAX: Final = 100_000
@@ -28,13 +26,6 @@ _OPAQUE_PACKAGES: Final = frozenset(
     ("quorumlog", "asyncio", "_asyncio", "uvloop", "logging", "unittest", "sqlalchemy")
 )
 """Packages that are not searched: their tasks, log records, mocks or sessions refer to workflow locals."""
-_INSTALL_PATHS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
-_FIRST_NAME: Final = re.compile(r"^\w+(?=/|\.py,|\.[\w.-]*(?:so|pyd),)", re.MULTILINE)
-"""Matches the package or the module in each line of a distribution's list of files."""
-
-
-def package_of(module: object) -> str:
-    return str(module).partition(".")[0]
 
 
 def _nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any] | None) -> dict[int, str]:
@@ -110,13 +101,13 @@ class SharedObjects:
 
 def other_roots() -> list[object]:
     """Return other possible roots of shared state: context variables and all application modules."""
-    modules = (module for name, module in sys.modules.copy().items() if not _is_installed(name))
+    modules = (module for name, module in sys.modules.copy().items() if not is_installed(name))
     return [*copy_context().values(), *modules]
 
 
 def is_library(module: object, own_packages: Collection[str]) -> bool:
     """Return whether a module is installed and not in one of the application's `own_packages`."""
-    return package_of(module) not in own_packages and _is_installed(str(module))
+    return package_of(module) not in own_packages and is_installed(str(module))
 
 
 def find_shared(
@@ -156,27 +147,3 @@ def _referents(value: object, own_packages: set[str]) -> list[object]:
 @lru_cache(maxsize=4_096)
 def _may_reference_locals(kind: type) -> bool:
     return kind in _FRAME_TYPES or package_of(kind.__module__) in _OPAQUE_PACKAGES
-
-
-@cache
-def _is_installed(module: str) -> bool:
-    if package_of(module) in sys.stdlib_module_names or package_of(module) == "quorumlog":
-        return True
-    file = str(getattr(sys.modules.get(module), "__file__", ""))
-    return file.startswith(_INSTALL_PATHS) or any(
-        file.startswith(root + os.sep) and package_of(module) in _installed_packages(root)
-        for root in map(os.path.abspath, sys.path)
-    )
-
-
-@cache
-def _installed_packages(directory: str) -> Container[str]:
-    """Return the top-level names that an installer has put into a directory, as `pip --target` does."""
-    from importlib.metadata import distributions
-
-    names: set[str] = set()
-    for distribution in distributions(path=[directory]):
-        names.update(_FIRST_NAME.findall(distribution.read_text("RECORD") or ""))
-        if directory.endswith(("site-packages", "dist-packages")):  # a system's packages may lack a RECORD
-            names.update((distribution.read_text("top_level.txt") or "").split())
-    return names

@@ -21,8 +21,9 @@ from types import BuiltinMethodType, CellType, FunctionType, MemberDescriptorTyp
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
+from ...values.classes import package_of
 from .functions import bound_objects
-from .shared_state import SharedObjects, is_library, package_of
+from .shared_state import SharedObjects, is_library
 
 SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)

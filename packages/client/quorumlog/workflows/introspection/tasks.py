@@ -22,7 +22,7 @@ from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType
 from typing import Any, Final
 
-from .shared_state import package_of
+from ...values.classes import package_of
 
 type Threads = Mapping[object, list[FrameType]]
 

@@ -40,16 +40,16 @@ class Inbox:
         """Return whether there is an event, or an unreceived message, with this name."""
         return name in self._events if kind == "event" else bool(self._messages.get(name))
 
-    def take(self, wait: Entry, *, before: int | None) -> str | None:
-        """Return the data for a wait, if it arrived before the position `before`."""
+    def take(self, wait: Entry, *, before: int | None) -> Entry | None:
+        """Return the event or the message for a wait, if it arrived before the position `before`."""
         if wait.type == "event":
             position, entry = self._events.get(wait.name, (0, None))
-            return entry.data if entry is not None and (before is None or position < before) else None
+            return entry if before is None or position < before else None
         queue = self._messages.get(wait.name)
         if not queue or (before is not None and queue[0][1] > before):
             return None
         *_, entry = self._taken[wait.id] = heappop(queue)
-        return entry.data
+        return entry
 
     def put_back(self, wait_id: str) -> bool:
         """Requeue the message taken by a wait, and return whether there was one."""

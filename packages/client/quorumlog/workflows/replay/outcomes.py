@@ -24,13 +24,17 @@ class Ended(NamedTuple):
     """Whether some of its work may remain committed, or None if the coordinator did not report that."""
     is_missing: bool = False
     """Whether a child cancelled by a rollback is certain never to have been created."""
+    refusal: str = ""
+    """The class of the refusal that has rolled it back (`encode_for_parent`), if it is known."""
 
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Ended:
         succeeded, is_stopped = answer["status"] == "succeed", answer["stopped"]
         text = activate(answer["text"], answer.get("shape")) if succeeded else answer["text"]
         ended = cls(succeeded, text, is_stopped, answer.get("ack"), not (succeeded or is_stopped))
-        return ended._replace(may_be_committed=answer.get("may_be_committed"))
+        return ended._replace(
+            may_be_committed=answer.get("may_be_committed"), refusal=answer.get("refusal", "")
+        )
 
 
 def encode_ended(gid: str, ended: Ended) -> Entry:
@@ -67,4 +71,5 @@ def to_step_outcome(step: Entry, ended: Entry) -> Entry:
         unsure=outcome.unsure,
         attempts=1,
         may_be_committed=ended.may_be_committed,
+        metadata="" if step.kind == "call" else ended.metadata,
     )

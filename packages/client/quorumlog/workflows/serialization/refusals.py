@@ -8,15 +8,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from ..._protocol.entries import Entry
+from ..._protocol.entries import FORMAT_VALUES, Entry
 from ..._protocol.redaction import redact
 from ..._protocol.stored_text import has_shape
 from ...errors import Refused, RolledBack, StepFailed, find_refusals
-from ...values import NotStorable, from_stored, to_stored
+from ...values import InvalidValue, NotStorable, from_stored, to_stored
 from ...values.classes import find_class
 from ...values.migrations import STANDARD_TYPES
 from ..signals import Cancelled, Halted, Nondeterminism
 from .exceptions import (
+    CAUSE,
     TEXT_CHARACTERS_MAX,
     attributes_of,
     class_of,
@@ -25,12 +26,13 @@ from .exceptions import (
     subclasses_of,
     text_of,
 )
+from .failures import Encoder, decode_error
 
 # Reserved keys among the stored attributes of a refusal.
 _TYPED: Final = "<typed>"
 """The attributes that are more than JSON, as ["", stored form]. Up to 0.13.0, a type could come first."""
 _LOST: Final = "<lost>"
-"""The names of the attributes that were not stored."""
+"""Why each other attribute was not stored. Release 0.14.0 wrote a list of their names."""
 _BASES: Final = "<bases>"
 """The modules and names of the classes between the refusal's class and `Refused`."""
 
@@ -48,13 +50,26 @@ def reason_to_roll_back(error: BaseException) -> str | None:
     return next(filter(None, map(text_of, refusals)), "") if refusals else None
 
 
-def encode_class(error: BaseException) -> str:
+def refusal_fields(error: BaseException) -> dict[str, str]:
+    """Return the entry fields that keep more of a refusal than its message. Raises Halted.
+
+    Its cause, and any other error in it, keeps only its class. `raise Refused(...) from error` is how a
+    program hides a message, which may quote its input.
+    """
+    if not isinstance(error, Refused) or (class_of(error) is Refused and error.__cause__ is None):
+        return {}
+    inner = {name: each for name, each in attributes_of(error).items() if isinstance(each, BaseException)}
+    errors = Encoder(only_classes=True).encode_all({CAUSE: error.__cause__} | inner)
+    return {"error": _encode_class(error), "details": json.dumps({"format": FORMAT_VALUES, "errors": errors})}
+
+
+def _encode_class(error: Refused) -> str:
     """Encode a refusal's class and storable attributes. Return "" for `Refused` itself.
 
     Raises Halted for a class that `decode_refusal` could not find.
     """
     kind = class_of(error)
-    if kind is Refused or not isinstance(error, Refused):
+    if kind is Refused:
         return ""
     if _find(kind.__module__, kind.__qualname__) is not kind:
         raise Halted(
@@ -70,13 +85,14 @@ def encode_class(error: BaseException) -> str:
 
 def _encode_attributes(error: Refused) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    budget, lost = TEXT_CHARACTERS_MAX, [*lost_attributes(error)]
+    budget, lost = TEXT_CHARACTERS_MAX, dict(lost_attributes(error))
     for name, value in attributes_of(error).items():
         stored = ""
         with suppress(NotStorable):
             stored = to_stored([*value] if name == "args" else value, name, Any)
         if not 0 < len(stored) <= budget:
-            lost += [name] if name != "args" else []  # the message stands in for those
+            if name != "args":  # the message stands in for those
+                lost[name] = "large" if stored else "unstorable"
         elif has_shape(stored):
             fields.setdefault(_TYPED, {})[name], budget = ["", stored], budget - len(stored)
         else:
@@ -86,8 +102,12 @@ def _encode_attributes(error: Refused) -> dict[str, Any]:
 
 def decode_refusal(entry: Entry) -> Refused:
     """Return the exception of a refused step. Raises Halted if its class no longer exists."""
+    errors = {}
+    for key, details in json.loads(entry.details or "{}").get("errors", {}).items():
+        with suppress(Nondeterminism):  # few workflows read these, so a class that is gone must not halt them
+            errors[key] = decode_error(details, entry.id, is_equal=True)
     if not entry.error:
-        return Refused(entry.data)
+        return rebuild([Refused], entry.data, errors, {}, step=entry.id, is_equal=True)
     module, name, fields = json.loads(entry.error)
     kind = _find_nearest([(module, name), *fields.pop(_BASES, ())])
     if kind is None:
@@ -97,9 +117,29 @@ def decode_refusal(entry: Entry) -> Refused:
         )
     for key, (type_name, text) in fields.pop(_TYPED, {}).items():
         fields[key] = from_stored(text, STANDARD_TYPES.get(type_name, Any))
-    lost = fields.pop(_LOST, ())
-    refusal: Refused = rebuild([kind], entry.data, fields, lost)
-    return refusal
+    lost = fields.pop(_LOST, {})
+    lost = {key: lost[key] for key in lost if key not in errors} if errors else lost
+    return rebuild([kind], entry.data, fields | errors, lost, step=entry.id, is_equal=bool(entry.details))
+
+
+def encode_for_parent(error: BaseException) -> str:
+    """Encode the refusal with which a workflow's function has ended. Return "" if its reason says it all."""
+    with suppress(Halted):  # no parent would find its class
+        for refusal in find_refusals(error)[:1]:
+            return json.dumps(fields) if (fields := refusal_fields(refusal)) else ""
+    return ""
+
+
+def with_childs_class(outcome: Entry) -> Entry:
+    """Return the outcome of a step whose child has refused, as if the step itself had raised that."""
+    fields = json.loads(outcome.metadata)
+    return outcome._replace(error=fields["error"], details=fields["details"], metadata="")
+
+
+def can_decode(outcome: Entry) -> bool:
+    with suppress(Halted, InvalidValue):
+        return decode_refusal(outcome) is not None
+    return False
 
 
 def _find_nearest(classes: Sequence[Sequence[str]]) -> type[Refused] | None:

@@ -383,6 +383,7 @@ def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelC
     claimed = execution.claimed
     definition = execution.definition = settings.functions.get(claimed["function"])
     function = execution.function = definition.function if definition else None
+    execution.service = settings.service
     execution.may_suspend = definition is not None and definition.may_suspend is not False
     execution.hides_values = settings.hide_values.get(claimed["function"], False)
 
@@ -394,7 +395,7 @@ def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelC
         except (TypeError, ValueError) as error:
             if execution.replay.has_rollback and execution.replay.is_fresh:  # nothing to compensate
                 raise Cancelled from None
-            execution.fail(Halted(f"an argument that it was started with is {error}"))
+            execution.fail(execution.invalid_value_error("an argument that it was started with", error))
         execution.arguments = (*args, *kwargs.values())
         branch = Branch(execution, execution.replay.root, _step_id_prefix(claimed.get("generation", 0)))
         return await branch.run(lambda: function(Run(branch), *args, **kwargs))
