@@ -47,7 +47,7 @@ from bench.aged_store import Age, AgedCoordinators
 from bench.application import ApplicationDied, Load
 from bench.interpreter import mismatch
 from bench.reports import columns, ratio, ratios
-from bench.restate_system import Installation, Restate, is_isolated
+from bench.restate_system import LAYOUTS, Installation, Restate, is_isolated
 from bench.runner import Result, positive_int, progress
 from bench.transaction_models import MODELS
 from bench.transaction_systems import (
@@ -208,7 +208,7 @@ def _parser() -> argparse.ArgumentParser:
         "--restate",
         type=partial(_python_with, "restate", "'restate-sdk[serve]'"),
         metavar="PYTHON",
-        help="also measure Restate, using this Python interpreter",
+        help="also measure Restate on one node and on three, using this Python interpreter",
     )
     parser.add_argument("--restate-server", type=_program, metavar="PROGRAM", help="required by --restate")
     parser.add_argument(
@@ -273,7 +273,11 @@ def _systems(
         systems.append(Dbos(options.dbos, participant, options.steps))
     if options.restate:
         programs = Installation(options.restate, options.restate_server)
-        systems.append(Restate(programs, directory / f"{model}-restate", participant, options.steps))
+        systems += [
+            Restate(layout, programs, directory / f"{model}-restate-{number}", participant, options.steps)
+            for number, layout in enumerate(LAYOUTS)
+            if layout.nodes <= options.nodes
+        ]
     return systems
 
 

@@ -20,7 +20,7 @@ latency    the median time from the shop's commit to the payment,  a function wi
 memory     each process's peak RSS, with a backlog of 200,000
 
 The first three cases run with 64 keys and with one. Rates are measured from the first completed order until
-all are complete, for at most ten seconds. Requires Java, and `tests/install-servers sql mysql kafka`.
+all are complete. Requires Java, and `tests/install-servers sql mysql kafka`.
 """
 
 import argparse
@@ -56,10 +56,9 @@ from tests.support.ports import free_ports
 from tests.support.servers import Mysql
 from tests.support.servers.kafka import Kafka
 
-SCHEMA: Final = "quorumlog-bench-outbox-flow/4"
+SCHEMA: Final = "quorumlog-bench-outbox-flow/5"
 CASES: Final = ("consumer", "mysql", "relay", "latency", "memory")
 KEYS: Final = 64
-RATE_S_MAX: Final = 10.0
 LATENCY_ORDERS: Final = 100
 BACKLOG: Final = 200_000
 WAIT_S_MAX: Final = 1_200.0
@@ -186,7 +185,7 @@ async def _wait_until(condition: Callable[[], object], poll_s: float = 0.05) -> 
 async def _rate(done: Callable[[], int], messages: int) -> float:
     await _wait_until(done)
     began, first = time.monotonic(), done()
-    await _wait_until(lambda: done() >= messages or time.monotonic() > began + RATE_S_MAX, poll_s=0.1)
+    await _wait_until(lambda: done() >= messages, poll_s=0.1)
     return (done() - first) / (time.monotonic() - began)
 
 

@@ -36,17 +36,22 @@ SCHEMA = "quorumlog-bench-growth/1"
 CATCH_UP_TIMEOUT_S = 1800.0
 WRITE_INTERVAL_S = 0.1
 SMALL_DIVISOR = 10
+SETTLING_SAMPLES = 12
+SAMPLE_INTERVAL_S = 0.25
 LABELS = {
     "fill_s": "writing the keys, s",
     "rss_mib": "a follower's resident memory, MiB",
     "anonymous_mib": "the same without mapped files, MiB",
     "disk_mib": "its disk space, MiB",
+    "peak_disk_mib": "its peak until it has settled, MiB",
     "json_disk_mib": "the same with JSON values, MiB",
+    "peak_json_disk_mib": "its peak until it has settled, MiB",
     "restart_s": "restart time of a killed follower, s",
     "overwrite_s": "overwriting the keys, s",
     "compaction_s": "physical compaction of the old versions, s",
     "compaction_cpu_s": "its CPU time, s",
     "compacted_disk_mib": "a follower's disk space afterwards, MiB",
+    "peak_compacted_disk_mib": "its peak until it has settled, MiB",
     "backup_s": "a backup, s",
     "catch_up_s": "catch-up time of a new member, s",
 }
@@ -55,6 +60,7 @@ SUSTAINED_LABELS = {
     "sustained_cpu_us": "CPU time for each, µs",
     "sustained_state_mib": "peak state size, MiB",
     "sustained_disk_mib": "a follower's disk space afterwards, MiB",
+    "peak_sustained_disk_mib": "its peak until it has settled, MiB",
 }
 
 Figures = dict[str, float]
@@ -111,8 +117,15 @@ def _follower(system: System) -> int:
     return system.cluster.others(system.pauser.resume())[0]
 
 
-def _follower_disk_mib(system: System) -> float:
-    return disk_mib(system.cluster.members[_follower(system)].data_dir)
+def _measure_disk(system: System, name: str, figures: Figures) -> None:
+    """Measure a follower's disk space once it has settled, and its peak until then. A member gives back its
+    reserve only when writes have paused."""
+    directory, samples = system.cluster.members[_follower(system)].data_dir, []
+    for _ in range(SETTLING_SAMPLES):
+        samples.append(disk_mib(directory))
+        time.sleep(SAMPLE_INTERVAL_S)
+    figures[name] = disk_mib(directory)
+    figures[f"peak_{name}"] = max(*samples, figures[name])
 
 
 def _measure_footprint(system: System, keys: int, figures: Figures) -> None:
@@ -121,7 +134,7 @@ def _measure_footprint(system: System, keys: int, figures: Figures) -> None:
     member = system.cluster.members[_follower(system)]
     figures["rss_mib"] = rss_mib(member.pid)
     figures["anonymous_mib"] = rss_mib(member.pid, "RssAnon")
-    figures["disk_mib"] = disk_mib(member.data_dir)
+    _measure_disk(system, "disk_mib", figures)
 
 
 def _measure_maintenance(system: System, keys: int, figures: Figures) -> None:
@@ -138,10 +151,10 @@ def _measure_maintenance(system: System, keys: int, figures: Figures) -> None:
     compaction = system.run(LoadSpec("compact"))
     figures["compaction_s"] = compaction["seconds"]
     figures["compaction_cpu_s"] = compaction["cpu_us"] / 1e6
+    _measure_disk(system, "compacted_disk_mib", figures)
 
     progress(f"{system.name}: taking a backup")
     figures["backup_s"] = system.run(LoadSpec("backup"))["seconds"]
-    figures["compacted_disk_mib"] = _follower_disk_mib(system)
 
     progress(f"{system.name}: adding a member")
     figures["catch_up_s"] = catch_up_s(cluster)
@@ -150,7 +163,7 @@ def _measure_maintenance(system: System, keys: int, figures: Figures) -> None:
 def _measure_json(system: System, keys: int, figures: Figures) -> None:
     progress(f"{system.name}: writing {keys:,} keys with JSON values")
     system.run(LoadSpec("fill", Keys(count=keys, is_json=True)))
-    figures["json_disk_mib"] = _follower_disk_mib(system)
+    _measure_disk(system, "json_disk_mib", figures)
 
 
 def _measure_sustained(system: System, keys: int, figures: Figures, duration_s: float) -> None:
@@ -160,7 +173,7 @@ def _measure_sustained(system: System, keys: int, figures: Figures, duration_s: 
     figures["sustained_per_s"] = done["throughput_per_s"]
     figures["sustained_cpu_us"] = done["cpu_us"]
     figures["sustained_state_mib"] = max(done["state_bytes"]) / 2**20
-    figures["sustained_disk_mib"] = _follower_disk_mib(system)
+    _measure_disk(system, "sustained_disk_mib", figures)
 
 
 def disk_mib(directory: Path) -> float:
