@@ -57,9 +57,9 @@ class RowMachine(ReadyMadeMachine[RowReplica]):
     def state(self) -> ReadOnlyRows:
         """The rows as of `applied_index`: a read-only mapping that also has `scan`. Its values are copies.
 
-        Any thread may read it. Each lookup or iteration shows whole commands, but there may be commands
-        between two of them, except on the event loop without an await. Raises StorageError once the node has
-        stopped.
+        Any thread may read it. Each lookup, and each of `scan`, `items` and `values`, shows whole commands,
+        but there may be commands between two of them, except on the event loop without an await. Raises
+        StorageError once the node has stopped.
         """
         return ReadOnlyRows(self._replica.readers)
 

@@ -6,7 +6,7 @@ it has yet to reach.
 """
 
 from collections import deque
-from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from threading import RLock, get_ident, local
 from typing import Any, Final
 
@@ -86,7 +86,7 @@ class Readers:
 
 
 class _Listing(local):
-    """The keys that `keys()` has yielded in one thread, and the hash of the rows at that time."""
+    """The keys that an iteration has yielded in one thread, and the hash of the rows at that time."""
 
     keys: deque[str] | None = None
     hash_sum = 0
@@ -94,7 +94,7 @@ class _Listing(local):
 
 class ReadOnlyRows(Mapping[str, Any]):
     """The current state of a RowMachine, for readers in any thread. Each lookup returns a new copy of the
-    value. `scan`, `items`, `values` and an iteration each show the rows of one moment."""
+    value. `scan`, `items` and `values` each show the rows of one moment."""
 
     _listing: _Listing | None = None
 
@@ -116,7 +116,8 @@ class ReadOnlyRows(Mapping[str, Any]):
             return self._readers.database.rows.count
 
     def __iter__(self) -> Iterator[str]:
-        return self._iterate("", None, _Iteration.next_keys)
+        keys = self._iterate("", None, _Iteration.next_keys)
+        return keys if get_ident() == self._readers.writer_thread else self._listed(keys)
 
     def scan(self, prefix: str = "", *, after: str | None = None) -> Iterator[tuple[str, Any]]:
         """Yield the keys that begin with `prefix` and their values, in order, as they are at the first step.
@@ -125,9 +126,6 @@ class ReadOnlyRows(Mapping[str, Any]):
         Raises RuntimeError if some 16 MiB of the rows ahead change meanwhile, or a snapshot replaces them.
         """
         return ((key, decode_row(text)) for key, text in self._iterate(prefix, after, _Iteration.next_rows))
-
-    def keys(self) -> KeysView[str]:
-        return _Keys(self)
 
     def items(self) -> ItemsView[str, Any]:
         return _Items(self)
@@ -152,35 +150,25 @@ class ReadOnlyRows(Mapping[str, Any]):
         finally:
             readers.iterations.discard(iteration)
 
-    # `dict(state)` lists `keys()`, and then looks up each of those very objects in turn. On the event loop
-    # no command comes in between. In another thread one may, and the copy must not have half of it.
+    # `dict(state)` lists the keys, and then looks up each of those very objects in turn, as does a loop over
+    # them. On the event loop no command comes in between. In another thread one may, and show by half.
 
-    def _listed_keys(self) -> Iterator[str]:
+    def _listed(self, keys: Iterator[str]) -> Iterator[str]:
+        listed: deque[str] = deque()
         with self._readers.lock:
-            if get_ident() == self._readers.writer_thread:
-                return iter(self)
             listing = self._listing = self._listing or _Listing()
-            listing.keys, listing.hash_sum = deque(), self._readers.table().hash_sum
-        return self._note_keys(listing.keys)
-
-    def _note_keys(self, keys: deque[str]) -> Iterator[str]:
-        for key in self:
-            keys.append(key)
+            listing.keys, listing.hash_sum = listed, self._readers.table().hash_sum
+        for key in keys:
+            listed.append(key)
             yield key
 
     def _check_copy(self, listing: _Listing, key: object, table: Table) -> None:
-        if not listing.keys or listing.keys.popleft() is not key:
-            listing.keys = None
-        elif table.hash_sum != listing.hash_sum and get_ident() != self._readers.writer_thread:
+        if not listing.keys or listing.keys[0] is not key:
+            return
+        listing.keys.popleft()
+        if table.hash_sum != listing.hash_sum and get_ident() != self._readers.writer_thread:
             listing.keys = None
             raise RuntimeError("the rows changed during iteration: in a thread, use `items()` or `scan`")
-
-
-class _Keys(KeysView[str]):
-    _mapping: ReadOnlyRows
-
-    def __iter__(self) -> Iterator[str]:
-        return self._mapping._listed_keys()
 
 
 class _Items(ItemsView[str, Any]):

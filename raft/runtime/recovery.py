@@ -38,8 +38,8 @@ from raft.storage.unusable import locked
 
 logger = logging.getLogger(__name__)
 
-INDEX_GAP_MIN: Final = 1 << 40
-"""The least distance from the old state's index, whatever the clock says."""
+INDEX_GAP: Final = 1 << 40
+"""More entries than a cluster appends after a backup."""
 
 _STAGING_NAME: Final = "recovering"
 _LEFTOVERS: Final = frozenset({LOCK_NAME, _STAGING_NAME, "lost+found"})
@@ -151,7 +151,9 @@ def _restore(machine: SnapshotMachine, chunks: Iterable[bytes], source: str) -> 
 
 def _begin_history(machine: SnapshotMachine) -> LogIndex:
     logger.info("recovering the state at index %d", machine.applied_index)
-    index = max(time.time_ns() // 1000, machine.applied_index + INDEX_GAP_MIN)
+    index = time.time_ns() // 1000  # no log grows by an entry in each microsecond
+    if index <= max(machine.applied_index, INDEX_GAP):  # a clock is wrong
+        index = machine.applied_index + INDEX_GAP + secrets.randbelow(INDEX_GAP)
     cast("CheckedMachine", machine).begin_history(index)
     finish_write(machine)
     if machine.flush() != index:

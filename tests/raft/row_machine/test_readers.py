@@ -68,10 +68,10 @@ def test_threads_read_whole_commands_beside_writes_flushes_and_snapshots(tmp_pat
                 assert "changed during iteration" in str(error)
         return totals
 
-    ways = [lambda rows: rows.values(), lambda rows: dict(rows).values()]
+    ways = [lambda rows: rows.values(), lambda rows: dict(rows).values(), lambda rows: map(rows.get, rows)]
     interval_s = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
-    with ThreadPoolExecutor(3) as pool:
+    with ThreadPoolExecutor(4) as pool:
         try:
             readers = [pool.submit(read, way) for way in ways]
             for turn in range(12):
@@ -86,4 +86,4 @@ def test_threads_read_whole_commands_beside_writes_flushes_and_snapshots(tmp_pat
         finally:
             has_ended.set()
             sys.setswitchinterval(interval_s)
-    assert [reader.result() for reader in readers] == [{1200}] * 2 and flush(machine) == machine.applied_index
+    assert [reader.result() for reader in readers] == [{1200}] * 3 and flush(machine) == machine.applied_index

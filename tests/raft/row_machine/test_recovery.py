@@ -7,11 +7,12 @@ import shutil
 from contextlib import AsyncExitStack, suppress
 from decimal import Decimal
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
 import raft
-from raft.runtime import backups
+from raft.runtime import backups, recovery
 from tests.raft.row_machine.machines import ledger
 from tests.support.ports import free_ports
 from tests.support.raft.cluster import until
@@ -114,8 +115,13 @@ async def test_an_old_member_stays_out(site):
     assert list(node.members) == [1] and not second.status().connected and len(machine.state) == 2
 
 
-async def test_an_old_proposal_id_is_never_applied_twice(site):
-    node = await site.found(raft.RowMachine(apply))
+@pytest.mark.parametrize("now_s", [None, 5], ids=["right clock", "clock in 1970"])
+async def test_an_old_proposal_id_is_never_applied_twice(site, monkeypatch, now_s):
+    await site.backed_up(raft.RowMachine(apply))
+    node = await site.recover("drill", raft.RowMachine(apply), "backup")
+    (site.path / "backup").unlink()
+    if now_s:
+        monkeypatch.setattr(recovery, "time", SimpleNamespace(time_ns=lambda: now_s * 10**9))
     saved, unused = await node.new_proposal_id(), await node.new_proposal_id()
     await node.propose(["count"], proposal_id=saved)
     await node.backup(site.path / "backup", **TIMEOUT)
