@@ -20,7 +20,7 @@ from coordinator.coordinator import Coordinator, why_irreversible
 from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
 from coordinator.operations import repairs
-from coordinator.participants.reports import Participant
+from coordinator.participants.reports import Participant, by_service
 from coordinator.reasons import Reason
 from coordinator.runtime import State
 from coordinator.scope import Scope
@@ -366,7 +366,7 @@ def state(state: State, version: str, unreadable: Mapping[str, str]) -> Json:
         "executors": [*state.executors],
         "unfinished": state.unfinished,
         "attention": state.attention,
-        "participants": [_participant(participant) for participant in state.participants],
+        "participants": [_participant(participant) for participant in by_service(state.participants)],
         "unreadable": [{"key": key, "problem": problem} for key, problem in unreadable.items()],
     }
 

@@ -5,6 +5,8 @@ Transactions share a cause if and only if the same repair fixes them:
     a participant fails    its address or route               http://pay:80/orders/*/take
     a workflow fails       its function, step and exception   workflow order of shop: KeyError in charge
 
+A service is one cause if several of its routes fail and none answers.
+
 Notices reach people who have no token, so a cause never includes a workflow's exception message, which may
 contain any value.
 """
@@ -14,7 +16,7 @@ from typing import Final, NamedTuple
 
 from coordinator.models import MODELS
 from coordinator.participants.reports import Participant
-from coordinator.participants.target import route_of
+from coordinator.participants.target import address_of, route_of
 from coordinator.reasons import Reason
 from coordinator.storage.workflows import call_of
 from coordinator.transaction import CallKey, Transaction
@@ -50,7 +52,8 @@ def cause_of(
         route = route_of(transaction.url(CallKey(questions[0].step, "compensate")))
         return Cause(f"{route} has found no record of its action", Kind.ERROR, _last_progress(transaction))
     if participant is not None and participant.failing_since_unix_ms:
-        return Cause(participant.address, Kind.PARTICIPANT, participant.failing_since_unix_ms)
+        name = address_of(participant.address) if participant.is_service_down else participant.address
+        return Cause(name, Kind.PARTICIPANT, participant.failing_since_unix_ms)
     awaited = MODELS[transaction.model].next_calls(transaction, now) or transaction.calls
     # A message's check-back can return inconclusive responses without ever failing.
     key = max(awaited, key=lambda key: (transaction.call(key).failures, transaction.call(key).attempts))

@@ -104,8 +104,10 @@ class Attention:
         """The failing addresses and routes, with the Unix time of their first failure."""
         self._long_failing: set[str] = set()
         """The addresses and routes that have been failing for at least `FAILURE_THRESHOLD_MS`."""
-        self._grouped_while_failing: set[str] = set()
-        """The addresses and routes that were failing when the groups were last checked."""
+        self._outages: set[tuple[str, int, bool]] = set()
+        """What the failing addresses and routes contribute to causes."""
+        self._grouped_outages = self._outages
+        """The same when the groups were last checked."""
         self._dirty: set[str] = set()
         """The transactions to check next."""
         self._wake = asyncio.Event()
@@ -153,9 +155,10 @@ class Attention:
                 self._wake.set()
 
     def receive_participants(self, participants: Iterable[Participant]) -> None:
-        by_address = {participant.address: participant.failing_since_unix_ms for participant in participants}
-        self._failing_since = {address: since for address, since in by_address.items() if since}
-        if self._failing_since or self._grouped_while_failing:
+        failing = [each for each in participants if each.failing_since_unix_ms]
+        self._failing_since = {each.address: each.failing_since_unix_ms for each in failing}
+        self._outages = {(each.address, each.failing_since_unix_ms, each.is_service_down) for each in failing}
+        if self._outages or self._grouped_outages:
             self._wake.set()
 
     def _check_all(self) -> None:
@@ -177,8 +180,8 @@ class Attention:
             if failing != self._long_failing:
                 self._long_failing = failing
                 self._check_all()
-            if self._failing_since.keys() != self._grouped_while_failing:  # which changes causes
-                self._grouped_while_failing = {*self._failing_since}
+            if self._outages != self._grouped_outages:
+                self._grouped_outages = self._outages
                 self._dirty.update(self._groups.gids())
             began_s = now_s()
             while self._dirty:

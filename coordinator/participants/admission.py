@@ -27,6 +27,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from math import inf
 from typing import Final
 
@@ -105,6 +106,15 @@ class _Address:
         self.limit = ConcurrencyLimit(CONCURRENT_CALLS_MAX, CONCURRENT_CALLS_MAX)
         self.breaker = ReportedBreaker(clocks, self.limit)
         self.routes: dict[str, _Route] = {}
+        self.failures = self.failed_unix_ms = self.answered_unix_ms = 0
+        """Of the calls to all routes: the consecutive failures, and the last failure and valid response."""
+        self._unix_ms = clocks.unix_ms
+
+    def record_call(self, has_failed: bool) -> None:
+        if has_failed:
+            self.failures, self.failed_unix_ms = self.failures + 1, self._unix_ms()
+        else:
+            self.failures, self.answered_unix_ms = 0, self._unix_ms()
 
 
 class _Route:
@@ -194,6 +204,8 @@ class Slot:
         if answer is not None:
             # An unclear response may be caused by one customer's data, which must not block other customers.
             has_failed = answer.result in _FAILURES and not answer.is_unclear
+            if answer.result is not Result.FORBIDDEN:
+                address.record_call(has_failed)
             if has_failed and not answer.was_sent:
                 if counts_for_address:
                     address.breaker.record_failure(answer.detail)
@@ -303,15 +315,20 @@ class Admission:
         """Adopt the open breakers of a departed executor, unless its failures have expired."""
         recent_unix_ms = self._clocks.unix_ms() - FAILURE_EXPIRY_S * 1000
         for participant in participants:
-            if participant.failing_since_unix_ms and participant.paused_until_unix_ms > recent_unix_ms:
+            if participant.paused_until_unix_ms > recent_unix_ms:
                 route = self._route(participant.address)
-                (route if route.name == participant.address else route.address).breaker.inherit(participant)
+                (route if route.name == participant.address else route.address).breaker.adopt(participant)
+                route.address.answered_unix_ms = max(
+                    route.address.answered_unix_ms, participant.answered_unix_ms
+                )
 
     def receive_reports(self, others: Iterable[Iterable[Participant]]) -> None:
         """Apply the latest report of each other executor: divide the limits, and follow their breakers."""
         callers: Counter[str] = Counter()
         failing: dict[str, Participant] = {}
+        recovered: Counter[str] = Counter()
         for entries in others:
+            recovered |= Counter({each.address: each.recovered_unix_ms for each in entries})  # the latest
             callers.update(each.address for each in entries if each.is_in_use)
             failing.update((each.address, each) for each in entries if each.failing_since_unix_ms)
         for name in failing:
@@ -319,10 +336,11 @@ class Admission:
         for name, address in self._addresses.items():
             executors = 1 + callers[name]
             has_more_capacity, address.limit.executors = executors < address.limit.executors, executors
-            has_closed = address.breaker.receive_report(failing.get(name))
+            has_closed = address.breaker.receive_report(failing.get(name), recovered[name])
             for route in address.routes.values():
                 route.limit.executors = executors
-                if route.breaker.receive_report(failing.get(route.name)) or has_closed or has_more_capacity:
+                is_freed = route.breaker.receive_report(failing.get(route.name), recovered[route.name])
+                if is_freed or has_closed or has_more_capacity:
                     self._serve(route)
 
     def clear_queues(self) -> list[str]:
@@ -352,12 +370,19 @@ class Admission:
         self._serve(route)
 
     def participants(self) -> Iterator[Participant]:
-        """Yield the state of each address, and of each route that is failing or has a queue."""
+        """Yield the state of each address, and of each route that is failing, has just recovered or has a
+        queue."""
         for name, address in self._addresses.items():
-            yield address.breaker.describe(name, sum(len(route.queue) for route in address.routes.values()))
+            own = address.breaker.describe(name, sum(len(route.queue) for route in address.routes.values()))
+            failures, answered = max(own.failures, address.failures), address.answered_unix_ms
+            yield replace(
+                own, failures=failures, answered_unix_ms=answered, failed_unix_ms=address.failed_unix_ms
+            )
             for route in address.routes.values():
-                if route.queue or route.breaker.is_failing:
-                    yield route.breaker.describe(route.name, len(route.queue))
+                if route.queue or route.breaker.is_failing or route.breaker.has_just_recovered:
+                    yield replace(
+                        route.breaker.describe(route.name, len(route.queue)), answered_unix_ms=answered
+                    )
 
     def slot_released(self, route: _Route) -> None:
         """Pass a released slot on to a queued transaction. Called by `Slot.release`."""

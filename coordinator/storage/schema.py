@@ -212,6 +212,7 @@ _REGISTRY: Final = _object(
 _PARTICIPANT: Final = _object(
     {"address": str, "is_open": bool} | _fields(int, "running limit failures"),
     **_fields(_MS, "failing_since_unix_ms paused_until_unix_ms"),
+    **_fields(_MS, "recovered_unix_ms answered_unix_ms failed_unix_ms"),
     waiting=int,
     reason=str,
 )
