@@ -54,7 +54,9 @@ def _configuration(membership: Membership) -> Description:
     if membership.learners:
         parts.append(f"learners {len(membership.learners)}")
     if membership.ack.policy.is_on:
-        parts.insert(0, f"ack policy {membership.ack.state.value}")
+        state, on_timeout = membership.ack.state.value, membership.ack.policy.on_timeout.value
+        is_unmet = state == "degraded" and on_timeout != "degrade"  # writes then fail
+        parts.insert(0, f"ack policy {'unmet' if is_unmet else state}")
     return Description(f"config: {', '.join(parts)}")
 
 

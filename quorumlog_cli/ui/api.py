@@ -20,6 +20,7 @@ from kvstore.client import Client, ClientError, RequestRefused
 from kvstore.key_ranges import prefix_range
 from ngrpc.http_server.messages import HttpError, Request, Response
 from quorumlog import TransactionError
+from quorumlog._text.printable import abbreviated
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster, no_such_node
 from quorumlog_cli.console.exits import login_hint
@@ -30,6 +31,7 @@ from quorumlog_cli.ui.load import Load
 from quorumlog_cli.ui.sampler import Sampler
 from quorumlog_cli.ui.scenario import Scenario
 from quorumlog_cli.ui.states import Json, NodeState
+from quorumlog_server.entry_descriptions import KEY_BYTES_MAX
 
 HOST: Final = "127.0.0.1"
 ACTIONS_MAX: Final = 8
@@ -206,7 +208,10 @@ class Api:
     async def _put(self, body: Json) -> Json:
         key, value = _field(body, "key", str), _field(body, "value", str)
         node, isolates = self._node(body.get("node")), body.get("isolates") is True
-        return await store.put(self._cluster, self._timeline.states, node, key, value, isolates=isolates)
+        answer = await store.put(self._cluster, self._timeline.states, node, key, value, isolates=isolates)
+        if answer["outcome"] == "unknown" and (trace := answer["trace"]):
+            self._timeline.follow(trace["index"], trace["term"], abbreviated(key.encode(), KEY_BYTES_MAX))
+        return answer
 
     async def _get(self, body: Json) -> Json:
         node, key = self._node(body.get("node")), _field(body, "key", str)

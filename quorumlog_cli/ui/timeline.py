@@ -18,6 +18,8 @@ from quorumlog_cli.ui.states import Json, LinkFault, NodeState, Report, RoleChan
 EVENTS_MAX: Final = 200
 """A seven-node election produces about twenty events. Each event's frame takes up to about 100 kB."""
 REPLACED_SHOWN_MAX: Final = 3
+OPEN_PUTS_MAX: Final = 64
+"""How many puts with an unknown outcome are followed. Each takes a click and several seconds."""
 _NODE_FIELDS: Final = ("name", "process", "problem", "zone", "is_voter", "role", "term", "leader")
 _LOG_FIELDS: Final = ("first_index", "last_index", "snapshot_index")
 
@@ -34,6 +36,7 @@ class Timeline:
         self._sampled_s = 0.0
         self._started_s: float | None = None
         self._last_changes: dict[str, RoleChange] = {}
+        self._open_puts: deque[tuple[int, int, str]] = deque(maxlen=OPEN_PUTS_MAX)
 
     def present(self) -> Json:
         return frame([*self.states.values()], self._rows)
@@ -46,6 +49,10 @@ class Timeline:
     def fate(self, index: int, term: int) -> logs.Fate | None:
         """Return what has become of an entry; None while that is open."""
         return next(filter(None, (tail.fate(index, term) for tail in self.tails.values())), None)
+
+    def follow(self, index: int, term: int, key: str) -> None:
+        """Add an event once the fate of a put with an unknown outcome is known."""
+        self._open_puts.append((index, term, key))
 
     def interrupt(self) -> None:
         """Record that sampling stopped. The next sample becomes a new baseline."""
@@ -75,6 +82,10 @@ class Timeline:
                 self._add_event(now_s, "replaced", rows, node=name, count=len(entries), texts=texts)
         for name in () if is_first_sample else sorted(previous.keys() & states.keys()):
             self._add_compaction(previous[name], states[name])
+        for index, term, key in [*self._open_puts]:
+            if fate := self.fate(index, term):
+                self._open_puts.remove((index, term, key))
+                self._add_event(now_s, "fate", key=key, index=index, fate=fate)
 
     def _add_compaction(self, old: NodeState, new: NodeState) -> None:
         """Record a snapshot or compaction that advanced a log's first index. While a snapshot is being

@@ -19,6 +19,8 @@ from quorumlog_server.faults.client import AskError
 INTERVAL_S_MIN: Final = 0.002
 INTERVAL_SHARE: Final = 0.05
 """The poll interval as a fraction of the time elapsed. A five-second write needs about 120 samples."""
+AMBIGUOUS_S: Final = 0.05
+"""An equal entry that appears within this time of the first could be the traced write. A later one is not."""
 LEADER_LAG_S_MAX: Final = 2.0
 """How long to keep polling after the acknowledgement: a follower may see a commit before the leader does."""
 
@@ -32,6 +34,7 @@ class WriteTrace:
         self._last_index = sys.maxsize
         self._start_s = 0.0
         self._entries: set[Entry] = set()
+        self._first_seen_s = math.inf
         self._samples: list[tuple[float, int, Replication]] = []
         """Tuples of elapsed time, the leader's term, and replication progress."""
 
@@ -66,7 +69,10 @@ class WriteTrace:
         with suppress(AskError):  # on failure, only the write's own response is shown
             report = await observe(self._leader, self._nodes, self._last_index)
             self._last_index = report.state.last_index
-            self._entries.update(entry for entry in report.entries if entry.text == self._description)
+            if time.monotonic() < self._first_seen_s + AMBIGUOUS_S:
+                self._entries.update(entry for entry in report.entries if entry.text == self._description)
+            if self._entries:
+                self._first_seen_s = min(self._first_seen_s, time.monotonic())
             if (replication := report.state.replication) is not None:
                 self._samples.append((time.monotonic() - self._start_s, report.state.term, replication))
 

@@ -1,6 +1,7 @@
 """What `wal inspect` and the live view say about log entries."""
 
 import json
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -18,6 +19,7 @@ from quorumlog._text.printable import printable
 from quorumlog_server.entry_descriptions import Description, describe
 from raft import LogEntry, Membership
 from raft.common.origin import ORIGIN_BYTES
+from raft.core.acks.types import AckPolicy, AckRequirement, AckState, OnTimeout
 from raft.core.membership_codec import encode_membership
 
 
@@ -126,6 +128,18 @@ def test_the_entries_of_raft_itself():
     membership = encode_membership(Membership(voters=frozenset({1, 2}), learners=frozenset({3})))
     assert describe(LogEntry(1, 4, "membership", membership)).text == "config: voters 2, learners 1"
     assert describe(LogEntry(1, 4, "noop", bytes(8))).text == "term 4 begins"
+
+
+@pytest.mark.parametrize(
+    ("on_timeout", "state"), [(OnTimeout.DEGRADE, "degraded"), (OnTimeout.FAIL, "unmet")]
+)
+def test_a_policy_that_fails_writes_is_not_called_degraded(on_timeout, state):
+    plain = Membership(voters=frozenset({1, 2}))
+    ack = replace(
+        plain.ack, policy=AckPolicy(AckRequirement(1), on_timeout=on_timeout), state=AckState.DEGRADED
+    )
+    entry = LogEntry(1, 4, "membership", encode_membership(replace(plain, ack=ack)))
+    assert describe(entry).text == f"config: ack policy {state}, voters 2"
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 import { $, fill, make, minor, urgent } from "./dom.js";
 import { t } from "./language.js";
 import { recall, remember } from "./memory.js";
-import { command, fillNodeChoice, onSubmit, replicasText, requirement, statusArea } from "./parts.js";
+import { beginOwnAction, command, fillNodeChoice, onOwnAction, onSubmit, replicasText, requirement, statusArea } from "./parts.js";
 import { call, NoAnswer } from "./server.js";
 import { showPresent } from "./timeline.js";
 
@@ -23,6 +23,7 @@ function showOutcome(outcome) {
 /** Run the command of a route. Return whether it has succeeded. */
 export async function runCommand(route, body) {
   showPresent();
+  if (!body.scenario) beginOwnAction();
   remember("fault", { error: LOST });
   showResult(() => [minor(t("Running…", "执行中……"))]);
   const outcome = await call(route, body).catch((error) => ({ error: error instanceof NoAnswer ? LOST : error.texts }));
@@ -34,7 +35,7 @@ const inject = (name, fields = {}) => runCommand("fault", { name, ...fields });
 const setPolicy = (replicas, degrades) => runCommand("policy", { replicas, degrades });
 
 export function showFaultControls(frame) {
-  fillNodeChoice("fault-node", frame);
+  fillNodeChoice("fault-node", frame, frame.nodes.at(-1)); // not the node that gets the puts
   fill("side-choice", ...frame.nodes.map(({ name }) => make("label", {}, make("input", { type: "checkbox", value: name }), name)));
   showPolicyForm(frame);
 }
@@ -51,8 +52,14 @@ function showPolicyForm({ nodes, policy }) {
   if (policy) $("on-timeout").value = policy.on_timeout;
 }
 
+function showHint() {
+  remember("fault", null);
+  showResult(() => [minor(t("The command behind each fault appears here, with any error.", "每个故障对应的命令和错误会显示在这里。"))]);
+}
+
 if (recall("fault")) showOutcome(recall("fault"));
-else showResult(() => [minor(t("The command behind each fault appears here, with any error.", "每个故障对应的命令和错误会显示在这里。"))]);
+else showHint();
+onOwnAction(() => $("fault-result").querySelector(".urgent") && showHint());
 for (const button of $("node-faults").querySelectorAll("button")) {
   button.onclick = () => inject(button.id, { node: $("fault-node").value });
 }

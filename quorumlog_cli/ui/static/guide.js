@@ -3,6 +3,7 @@
 import { $, fill, make, minor, say, urgent } from "./dom.js";
 import { onLanguage, PageError, t } from "./language.js";
 import { recall, remember } from "./memory.js";
+import { onOwnAction } from "./parts.js";
 import { SCENARIOS } from "./scenarios.js";
 import { call, NoAnswer } from "./server.js";
 import { Stage } from "./stage.js";
@@ -11,8 +12,8 @@ import { showPresent } from "./timeline.js";
 // What stands in place of the guide.
 const INTRODUCTIONS = {
   first: [
-    "New here? Click “The leader dies” above, and then Next. Or try it yourself: Put writes a key, and the Logs show how the leader copies it to the other nodes. Then Kill a node, and put again.",
-    "第一次使用？点击上方的“leader 宕机”，再点“下一步”。也可以自己试试：“写入”一个键，在“日志”里看 leader 怎样把它复制给其他节点；然后“杀掉”一个节点，再写一次。",
+    "New here? Click “The leader dies” above, and then Next. Or try it yourself: Put writes a key, and the Logs show how the leader copies it to the other nodes. Then Kill another node, and put again.",
+    "第一次使用？点击上方的“leader 宕机”，再点“下一步”。也可以自己试试：“写入”一个键，在“日志”里看 leader 怎样把它复制给其他节点；然后“杀掉”另一个节点，再写一次。",
   ],
   closed: ["The tour has ended. Its faults are undone, and the ack policy is as before.", "导览已结束。它的故障已经撤销，确认策略也已恢复。"],
   reloaded: ["The reload has ended the tour. Its faults are undone, and the ack policy is as before.", "刷新页面结束了导览。它的故障已经撤销，确认策略也已恢复。"],
@@ -111,7 +112,7 @@ async function close() {
   document.querySelector(`[data-scenario=${run.name}]`).focus();
   if (run.stage.isClosed) return;
   const error = await end(run);
-  introduction = error ? "first" : "closed";
+  if (introduction === "cleaning") introduction = error ? "first" : "closed";
   showIntroduction();
   if (!error || error instanceof NoAnswer || shown) return; // the page's alert says that nobody answers
   shown = Object.assign(run, { error, isOver: true, isBusy: false });
@@ -138,9 +139,11 @@ addEventListener("pagehide", () => {
 /** End the scenario of the page before a reload, which may not have got to that, or not have seen the answer. */
 async function endReloaded(id) {
   introduction = "cleaning";
-  introduction = (await end({ stage: { id } })) ? "first" : "reloaded";
+  const error = await end({ stage: { id } });
+  if (introduction === "cleaning") introduction = error ? "first" : "reloaded";
   showIntroduction();
 }
 
 if (recall("scenario")) endReloaded(recall("scenario"));
+onOwnAction(() => (introduction = "first"));
 onLanguage(show);

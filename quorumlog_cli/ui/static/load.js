@@ -49,5 +49,6 @@ async function ask(route, body, meanwhile) {
   reload();
 }
 
-$("load").onclick = () => ask("load", { is_on: !isRunning }, null);
+// The second click of a double click on Stop would hit Start, which discards the history.
+$("load").onclick = ({ detail: clicks }) => clicks > 1 || ask("load", { is_on: !isRunning }, null);
 $("check").onclick = () => ask("check", {}, () => [minor(t("Checking…", "检查中……"))]);

@@ -2,6 +2,7 @@
 
 import { $, counted, fill, make } from "./dom.js";
 import { onLanguage, t, word } from "./language.js";
+import { recall, remember } from "./memory.js";
 
 const TERM_COLOURS = 6;
 
@@ -12,9 +13,19 @@ export const roleOf = ({ process, role }) => (process === "running" ? role.repla
 
 export const command = (line) => make("code", { class: "command" }, line);
 
-export function fillNodeChoice(id, { nodes }) {
+/** The choice begins with the node `initial`, and survives a reload. */
+export function fillNodeChoice(id, { nodes }, initial) {
+  const isFirst = !$(id).length;
   fill(id, ...nodes.map(({ name }) => make("option", { value: name }, name)));
+  if (!isFirst) return;
+  $(id).value = (nodes.find(({ name }) => name === recall(id)) ?? initial)?.name;
+  addEventListener("pagehide", () => remember(id, $(id).value));
 }
+
+// A fault, put or get of the user's own, and not of a scenario, outdates what the page says about earlier ones.
+const ownActions = new EventTarget();
+export const beginOwnAction = () => ownActions.dispatchEvent(new Event("begin"));
+export const onOwnAction = (listener) => ownActions.addEventListener("begin", listener);
 
 export const policyState = (policy) => (policy ? policy.state : "off");
 

@@ -140,8 +140,8 @@ async function* replicaFails(stage) {
   await stage.put(await stage.leaderBesides(replica), KEY, "on a majority", "degraded");
   await policyIs("degraded");
   yield {
-    en: `The policy cannot be met, so it has degraded: a majority is enough, and the client is told so. To see an error instead, set “On timeout” to “fail”, and put. Next, restart ${replica}.`,
-    zh: `策略无法满足，于是降级：多数派落盘即可确认，客户端也会得知已降级。把“超时后”设为“报错”再写入，客户端就会收到错误。下一步：重启 ${replica}。`,
+    en: `The policy cannot be met, so it has degraded: a majority is enough, and the client is told so. To see an error instead, set “On timeout” to “fail”, click Set, and put. Next, restart ${replica}.`,
+    zh: `策略无法满足，于是降级：多数派落盘即可确认，客户端也会得知已降级。把“超时后”设为“报错”，点击“设置”，再写入，客户端就会收到错误。下一步：重启 ${replica}。`,
   };
   await stage.restart(replica);
   await requireAll();

@@ -3,11 +3,12 @@
 import { $, badge, code, counted, fill, make, minor } from "./dom.js";
 import { onLanguage, t, word } from "./language.js";
 import { recall, remember } from "./memory.js";
-import { command, fillNodeChoice, onSubmit } from "./parts.js";
+import { beginOwnAction, command, fillNodeChoice, onSubmit } from "./parts.js";
 import { call, NoAnswer } from "./server.js";
 import { showPresent } from "./timeline.js";
 
 const RESULTS_MAX = 5;
+const OPEN_RESULTS_MAX = 20; // a put stays longer while its fate is open
 const FATE_INTERVAL_MS = 500;
 
 // An outcome: its tone, and its meaning in English and Chinese.
@@ -37,10 +38,13 @@ const FATES = {
 
 let results = (recall("results") ?? []).map((result) => (result.answer.outcome === "waiting" ? { ...result, answer: { outcome: "lost" } } : result));
 
+const isOpen = ({ answer }) => answer.outcome === "unknown" && answer.trace && !answer.fate;
+
 /** `action` is its name in both languages. Return the answer. Its outcome is "error" if the node could not be asked. */
 async function request(action, route, body) {
   const result = { action, node: body.node, key: shortened(body.key ?? `${body.prefix}*`), answer: { outcome: "waiting" } };
-  results = [result, ...results].slice(0, RESULTS_MAX);
+  results = [result, ...results].filter((each, i) => i < RESULTS_MAX || (isOpen(each) && i < OPEN_RESULTS_MAX));
+  if (!body.scenario) beginOwnAction();
   showPresent();
   showResults();
   $("results").scrollTop = 0;
@@ -49,11 +53,15 @@ async function request(action, route, body) {
   return result.answer;
 }
 
-/** Ask what has become of each put whose outcome is unknown, until the logs tell. */
+/** Ask what has become of each put whose outcome is unknown, until the logs tell. It then returns to the top. */
 async function followFates() {
-  for (const { answer } of results.filter(({ answer }) => answer.outcome === "unknown" && answer.trace && !answer.fate)) {
+  for (const result of results.filter(isOpen)) {
+    const { answer } = result;
     ({ fate: answer.fate } = await call("fate", { index: answer.trace.index, term: answer.trace.term }).catch(() => ({})));
-    if (answer.fate) showResults();
+    if (!answer.fate) continue;
+    results = [result, ...results.filter((each) => each !== result)];
+    showResults();
+    $("results").scrollTop = 0;
   }
   setTimeout(followFates, FATE_INTERVAL_MS);
 }
@@ -73,9 +81,7 @@ export function get(node, key, isSerializable, fields = {}) {
 }
 
 export function showStoreControls(frame) {
-  const isFirst = !$("store-node").length;
-  fillNodeChoice("store-node", frame);
-  if (isFirst && frame.nodes.some(({ name }) => name === recall("store-node"))) $("store-node").value = recall("store-node");
+  fillNodeChoice("store-node", frame, frame.nodes[0]);
 }
 
 const shortened = (text) => text.replace(/^(.{60}).+/su, "$1…");
@@ -103,8 +109,8 @@ function details({ found, newer, newer_at: newerAt, keys, count, trace, error, o
   return [
     found !== undefined && version(found),
     newerAt && [t(`${newerAt} has: `, `${newerAt} 上的值：`), ...version(newer)],
-    ...(keys ?? []).map((each) => [code(each.key), " = ", ...version(each)]),
     keys && [minor(t(`${keys.length} of ${counted(count, "key")}, from the node's own copy`, `共 ${count} 个键，显示 ${keys.length} 个，来自该节点的本地数据`))],
+    ...(keys ?? []).map((each) => [code(each.key), " = ", ...version(each)]),
     trace && [replication(trace)],
     error && [minor(t("", "原始消息："), error)],
     ownError && [minor(t(...ownError))],
@@ -131,7 +137,7 @@ function replication({ index, term, stored_ms: stored, majority_ms: majority, po
 const chosen = () => [$("store-node").value, $("key").value];
 
 for (const id of ["key", "value"]) $(id).value = recall(id) ?? $(id).value;
-addEventListener("pagehide", () => ["key", "value", "store-node"].forEach((id) => remember(id, $(id).value)));
+addEventListener("pagehide", () => ["key", "value"].forEach((id) => remember(id, $(id).value)));
 onLanguage(showResults);
 followFates();
 onSubmit("store", () => put(...chosen(), $("value").value));

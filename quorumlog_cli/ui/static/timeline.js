@@ -20,7 +20,12 @@ let past = null; // the selected event, and its frame
 
 export const lastEventId = () => events.at(-1)?.id ?? 0;
 export const pastFrame = () => past?.frame;
-export const showPresent = () => past && select(null);
+
+/** Return to the present frame, and scroll to the newest entries and events. */
+export async function showPresent() {
+  if (past) await select(null);
+  $("events").scrollTop = $("logs-window").scrollTop = 0; // which is the end of the logs, see ui.css
+}
 
 /** Return why a node was last elected, as raft's LeaderReason in lower case. */
 export const electionReason = (name) => events.findLast(({ node, role }) => node === name && role === "leader")?.leader_reason;
@@ -70,6 +75,8 @@ function describe(event) {
         `${event.node} drops ${counted(event.count, "uncommitted entry", "uncommitted entries")}: ${event.texts.join(", ")}`,
         `${event.node} 丢弃了 ${event.count} 个未提交的条目：${event.texts.map(described).join("，")}`,
       );
+    case "fate":
+      return describeFate(event);
     case "compacted":
       return t(`${event.node} compacts its log up to entry ${event.index}`, `${event.node} 压缩了日志，截至条目 ${event.index}`);
     case "snapshot":
@@ -77,6 +84,11 @@ function describe(event) {
     default:
       return t("observation begins", "开始观察");
   }
+}
+
+function describeFate({ key, index, fate }) {
+  const [english, chinese] = fate === "committed" ? ["has taken effect after all", "最终已生效"] : ["will never take effect", "永远不会生效"];
+  return t(`the unknown put of ${key}, entry ${index}, ${english}`, `结果未知的写入 ${key}（条目 ${index}）${chinese}`);
 }
 
 function describeNetwork({ sides, faults }) {

@@ -57,8 +57,28 @@ async def test_an_unknown_put_is_settled(browser: Browser, script: Script) -> No
         await browser.choose("#store-node", await open_view(browser, view))
         await browser.click("#isolate-and-put")
         await see(browser, "will never take effect", "#results .fate")
+        await browser.wait_for_text("the unknown put of greeting", "#events")
         await reload(browser)
         await see(browser, "will never take effect", "#results .fate")
+
+
+async def test_the_first_advice_and_a_double_click_on_stop(browser: Browser, script: Script) -> None:
+    async with running_view(script) as view:
+        await open_view(browser, view)
+        assert await browser.run("['store', 'fault'].map((id) => window[`${id}-node`].value)") == ["n1", "n3"]
+        await browser.choose("#fault-node", "n2")
+        await reload(browser)
+        assert await browser.run("window['fault-node'].value") == "n2"
+
+        await browser.click("#load")
+        await see(browser, "acknowledged", "#load-state")
+        await browser.click_with_mouse("#load")
+        await browser.wait_for_text("Start", "#load")
+        calls = (await view.call("view", after=0))["load"]["calls"]
+        await browser.click_with_mouse("#load", count=2)
+        await browser.click("#check")
+        await browser.wait_for_text(f"The first {calls:,} calls", "#verdict")
+        assert not (await view.call("view", after=0))["load"]["is_running"]
 
 
 async def test_a_cleanup_is_shown_and_undoes_no_later_fault(browser: Browser, script: Script) -> None:
@@ -70,13 +90,15 @@ async def test_a_cleanup_is_shown_and_undoes_no_later_fault(browser: Browser, sc
         await browser.click("#guide-close")
         await see(browser, "Cleaning up", "#introduction")
         await browser.click("#kill")
-        await see(browser, "The tour has ended", "#introduction")
         await see(browser, f"kill {victim}", "#fault-result")
+        await see(browser, "New here?", "#introduction")  # and not that all faults are undone
         assert [name for name, row in script.table().items() if row["STATE"] == "stopped"] == [victim]
 
         await step(browser, "[data-scenario=leader]")
         await reload(browser)
         await see(browser, "The reload has ended the tour", "#introduction")
+        await browser.click("#heal")
+        await see(browser, "New here?", "#introduction")
 
 
 async def shown_leader(browser: Browser) -> str:
@@ -90,7 +112,7 @@ async def test_the_hint_of_the_semi_sync_tour_can_be_followed(browser: Browser, 
     async with running_view(script) as view:
         await open_view(browser, view)
         await step(browser, "[data-scenario=replica]")
-        assert "set “On timeout” to “fail”" in await step(browser)
+        assert "set “On timeout” to “fail”, click Set" in await step(browser)
         await browser.choose("#on-timeout", "fail")
         await browser.click("#policy button")
         await see(browser, "unmet", "#policy-state")

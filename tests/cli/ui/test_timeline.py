@@ -40,6 +40,12 @@ def test_the_fate_of_an_entry_is_known_once_any_node_has_committed_it_or_a_later
     add(timeline, report("n1", 1, *lonely), report("n2", 2, Entry(2, 2, "term 2 begins")))
     assert [timeline.fate(index, 1) for index in (1, 2, 3)] == ["committed", "replaced", "replaced"]
     assert timeline.fate(3, 2) is None
+    for index, term in (1, 1), (2, 1), (3, 2):
+        timeline.follow(index, term, "k")
+    for _ in range(2):
+        add(timeline, report("n1", 1), report("n2", 2))
+    fates = [(event["index"], event["fate"]) for event in timeline.events if event["kind"] == "fate"]
+    assert fates == [(1, "committed"), (2, "replaced")]
 
 
 def test_bookkeeping_is_folded_and_a_gap_is_not_filled_in() -> None:
