@@ -143,6 +143,8 @@ def committed(transaction: Transaction, steps: Sequence[Step] = ()) -> str | Non
     if transaction.may_be_committed:
         names = [*_suspects(transaction, steps)]
         which = f", such as {_listed(names)}" if names else ""
+        if steps and not names and transaction.model == "workflow" and transaction.status.is_final:
+            which = " that its history does not show"
         return f"some work may be committed{which}: do not repeat it under a new id"
     return "nothing: it is safe to repeat the work under a new id"
 

@@ -67,7 +67,7 @@ def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Q
         function=params.text("function"),
         state=params.choice("state", _STATES),
         since_unix_ms=params.time_unix_ms("since"),
-        until_unix_ms=params.time_unix_ms("until"),
+        until_unix_ms=max(params.time_unix_ms("until"), 1) if params.text("until") else 0,  # 0 is no limit
         stuck_s=params.duration_s("stuck"),
         needs_attention=params.flag("attention") or bool(params.text("cause")),
         cause=params.text("cause"),

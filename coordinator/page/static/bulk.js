@@ -50,8 +50,9 @@ export async function actOnAll(filter) {
   return actOn(targets, `For ${counted(targets.length, "unfinished transaction")} with ${matching}.`);
 }
 
-/** Ask for an action, and apply it to results of `targetOf`. Return what `act` needs. */
-export async function actOn(targets, scope) {
+/** Ask for an action, and apply it to results of `targetOf`. Return what `act` needs. `onSettled` gets the id of each
+ * for which another try makes no sense. */
+export async function actOn(targets, scope, onSettled = () => {}) {
   notify("");
   const [action, form, reason] = await askAction(targets, scope);
   const request = form.request();
@@ -70,11 +71,13 @@ export async function actOn(targets, scope) {
     const text = [outcomeOf(request.name, answer), ...warnings].join("; ");
     return { text, ack: answer.ack, isTrouble: answer.was_needless || warnings.length > 0 };
   });
+  for (const { gid } of targets) if (plan.get(gid).isTrouble || isSettled(results.get(gid))) onSettled(gid);
   for (const { gid } of chosen) if (!results.has(gid)) results.set(gid, leftAlone("not tried, after an error"));
   const all = [...results.values()];
   return [`${form.title}:`, all.find(({ ack }) => ack), all.some(({ isTrouble }) => isTrouble) ? "warn" : "", listOf(results)];
 }
 
+const isSettled = (result) => result && (!result.error || REFUSALS.includes(result.error.status));
 const leftAlone = (why) => ({ text: `left alone: ${why}`, isTrouble: true });
 
 /** Return the result of a dry run for each workflow. Throws an error that is not a refusal. */

@@ -12,6 +12,7 @@ let unfinished = [];
 /** `otherwise` stands in place of an empty table. */
 export function showListing(transactions, otherwise) {
   unfinished = transactions.filter((each) => !isOver(each));
+  for (const { gid } of transactions.filter(isOver)) ticked.delete(gid);
   const all = unfinished.length ? make("input", { type: "checkbox", id: "tick-all", "aria-label": "Tick all unfinished ones" }) : "";
   fillTable("found", [all, "Id", "Status", "Type or function", "Begun", "Details"], transactions.map(cells), otherwise);
   showTicks();
@@ -65,7 +66,7 @@ $("found").addEventListener("change", ({ target: box }) => {
 });
 $("act-on-ticked").onclick = () =>
   act(async () => {
-    const report = await actOn([...ticked.values()], `For ${counted(ticked.size, "ticked transaction")}.`);
-    clearTicks();
+    const report = await actOn([...ticked.values()], `For ${counted(ticked.size, "ticked transaction")}.`, (gid) => ticked.delete(gid));
+    showTicks();
     return report;
   });

@@ -15,6 +15,7 @@ const PAGE = 25;
 const PAGE_MAX = 1000; // the limit of the API
 
 let limit = PAGE;
+let tickedFilter = ""; // ticks last while the search is the same
 
 export const overview = {
   id: "overview",
@@ -35,7 +36,8 @@ export const overview = {
   },
   enter(parameters) {
     showFilters(parameters);
-    clearTicks();
+    if (`${filterOf(parameters)}` !== tickedFilter) clearTicks();
+    tickedFilter = `${filterOf(parameters)}`;
     if (filterOf(parameters).size) $("found-title").scrollIntoView();
   },
 };

@@ -25,6 +25,7 @@ const VIEWS = [overview, workersView, clusterView, transactionView];
 const VIEW_REFRESH_MS = 3000;
 const CLUSTER_REFRESH_MS = 1000; // an election takes about as long
 const CLUSTER_ANSWER_MS_MAX = 5000; // a node that is frozen keeps its connections open
+const NEEDS_TOKEN = "You need a token to see anything. Reload the page to enter one.";
 
 const known = { cluster: null, status: null, silentSince: null, clusterError: "", statusError: "", viewError: "" };
 let shownHash = null;
@@ -49,7 +50,7 @@ function showFrame() {
 }
 
 function messageOf(error) {
-  return error instanceof Declined ? "You need a token to see anything. Reload the page to enter one." : error.message;
+  return error instanceof Declined ? NEEDS_TOKEN : error.message;
 }
 
 const refreshCluster = repeating(CLUSTER_REFRESH_MS, {
@@ -87,6 +88,8 @@ const refreshView = repeating(VIEW_REFRESH_MS, {
   },
   show([hash, view, parameters, data]) {
     known.viewError = "";
+    if (known.clusterError === NEEDS_TOKEN) refreshCluster();
+    if (known.statusError === NEEDS_TOKEN) refreshStatus();
     if (view !== overview && !$(overview.id).hidden) overviewPlace = [shownHash, scrollY];
     view.show(data, parameters);
     if (hash !== shownHash) enter(view, parameters);
@@ -121,6 +124,8 @@ function refresh() {
   refreshView();
 }
 
+// Whatever is scrolled to, or gets the focus, stays below the header and its banners.
+new ResizeObserver(([top]) => (document.documentElement.style.scrollPaddingTop = `${top.contentRect.height}px`)).observe(document.querySelector(".top"));
 history.scrollRestoration = "manual"; // the browser would scroll before the view is there
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 addEventListener("hashchange", refresh);
@@ -128,10 +133,10 @@ $("sign-out").onclick = signOut;
 $("change-token").onclick = () =>
   act(async () => {
     await askToken("Enter a token with the role read to look, or operate to act.");
-    refreshCluster();
     return [""];
   });
 onReload(() => {
+  refreshCluster(); // which a cancelled login has stopped
   refreshStatus();
   return refreshView();
 });

@@ -1,6 +1,6 @@
 // The list of participants: the services that transactions call.
 
-import { fillList, make } from "./dom.js";
+import { counted, fillList, make } from "./dom.js";
 import { duration, now, until } from "./time.js";
 
 const FEW = 10; // keeps a list short enough that the sections below it stay visible
@@ -24,7 +24,7 @@ function participantItem(participant) {
   const path = address.slice(base.length); // of a single route
   const facts = [problem(participant) || "works", `${running} of ${most} concurrent calls`];
   if (since) facts[1] = `next probe ${until(pausedUntil)}`;
-  if (waiting) facts.push(`${waiting.toLocaleString()} transactions queued`);
+  if (waiting) facts.push(`${counted(waiting, "transaction")} queued`);
   const name = path ? [make("strong", {}, path), ` of ${base}`] : [base];
   const tone = since || participant.failures ? "urgent" : "minor";
   return make("li", {}, make("span", {}, ...name), make("span", { class: tone }, facts.join(", ")));

@@ -49,7 +49,8 @@ export function showStory(story, parameters) {
 
 /** Show the payloads of a transaction that is not a workflow, in the place of a workflow's arguments. */
 export function showPayloads({ gid, payloads, values_hidden: isHidden }) {
-  const facts = payloads.map(({ branch, value: text, truncated }) => [`Payload ${branch}`, value(`${gid} ${branch}`, text + (truncated ? "…" : ""))]);
+  const rest = () => minor("The whole payload, unmasked, is at ", code(`${pathOf(gid)}?payloads=true`));
+  const facts = payloads.map(({ branch, value: text, truncated }) => [`Payload ${branch}`, [value(`${gid} ${branch}`, text + (truncated ? "…" : "")), truncated ? rest() : ""]]);
   fillFacts("values", [["Payloads", isHidden && minor("hidden by the service")], ...facts]);
 }
 

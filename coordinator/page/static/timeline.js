@@ -124,7 +124,8 @@ function makeScale(marks) {
 
 /** `story` is that of a workflow, or null. */
 export function showLanes(transaction, story) {
-  const events = flags(transaction);
+  const halts = (story?.failures ?? []).filter(({ ended }) => ended).map(({ ended, error }) => flag(Date.parse(ended), `halted: ${error}`));
+  const events = [...flags(transaction), ...halts];
   const lanes = [...(story ? lanesOfWorkflow(story, transaction.finished) : lanesOfCalls(transaction)), ...(events.length ? [["", events]] : [])];
   const marks = lanes.flatMap(([, bars]) => bars);
   const { positions, width } = makeScale(marks);

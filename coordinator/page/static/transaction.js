@@ -2,7 +2,7 @@
 
 import { showActions } from "./actions.js";
 import { get, pathOf } from "./api.js";
-import { $, fillFacts, fillTable, joined, link, say, urgent } from "./dom.js";
+import { $, code, fillFacts, fillTable, joined, link, say, urgent } from "./dom.js";
 import * as explain from "./explain.js";
 import { describeWaits, loadStory, showPayloads, showStory } from "./story.js";
 import { ago, clock, duration } from "./time.js";
@@ -34,6 +34,9 @@ export const transactionView = {
   },
 };
 
+/** Show what a sentence has in backticks as code. */
+const withCode = (text) => text.split(/`([^`]+)`/).map((part, i) => (i % 2 ? code(part) : part));
+
 function showSummary(transaction, story) {
   const { attention, rollback_reason: reason, type, created, finished, tags, runs_in: runsIn, explanation } = transaction;
   const { locks = [], blocked_by: ahead = [], blocks = [] } = runsIn ?? {};
@@ -44,15 +47,15 @@ function showSummary(transaction, story) {
   fillFacts("summary", [
     ["Status", [explain.statusBadge(explanation.status), ` ${explanation.progress}`]],
     ...explanation.warnings.map((warning) => ["By hand", urgent(warning)]),
-    ["Attention", attention && urgent(explain.attentionReason(transaction))],
+    ["Attention", attention && urgent(...withCode(explain.attentionReason(transaction)))],
     ["Failure", !attention && explanation.failure && urgent(explanation.failure)],
     ["Committed", explanation.committed && (transaction.may_be_committed ? urgent(explanation.committed) : explanation.committed)],
     ["Waits for", waits || holdUp.replace("waits for ", "")],
     [ahead.length ? "Wants lock" : "Holds lock", locks.join(", ")],
     ["Blocks", blocks.length && joined(blocks.map((tx) => link({ tx }, tx)))],
-    [runsIn?.process ? "Now" : "Next", !isOver && explain.nextEvent(transaction)],
+    [runsIn?.process ? "Now" : "Next", !isOver && withCode(explain.nextEvent(transaction))],
     ["Who acts", !isOver && explanation.who_acts],
-    ["What to do", explanation.what_to_do],
+    ["What to do", explanation.what_to_do && withCode(explanation.what_to_do)],
     ["Rollback", !isOver && transaction.status !== "aborting" && explanation.no_rollback],
     ["Reason", reason],
     ["Type", !story && type],

@@ -22,7 +22,7 @@ ORDERS = [f"order-{number:02}" for number in range(12)]
 async def outage(browser: Browser, monkeypatch) -> AsyncIterator[World]:
     """Twelve orders wait for the service `pay`, and one for its third step. The page shows them."""
     monkeypatch.setattr(detection, "FAILURE_THRESHOLD_MS", 0)
-    async with World() as world, served(world.living.coordinator) as server:
+    async with World(nodes=2) as world, served(world.nodes[1].coordinator) as server:
         world.url = f"http://127.0.0.1:{server.port}/"
         world.participants.answers |= {"02/action": [Result.BAD_ANSWER], "03/action": [Result.ONGOING]}
         for gid in ORDERS:
@@ -79,7 +79,13 @@ async def test_orders_that_recover_at_the_confirmation_are_left_alone(
     await browser.wait_for_text("Nothing needs attention", "#attention")
 
 
-@pytest.mark.parametrize(("button", "refusal"), [("#repair", "duplicate"), ("#rollback", "has moved on")])
+@pytest.mark.parametrize(
+    ("button", "refusal"),
+    [
+        ("#repair", "a duplicate. Its history now says so"),
+        ("#rollback", "since you saw it. Nothing was changed"),
+    ],
+)
 async def test_one_order_that_recovers_while_its_dialog_is_open(
     browser: Browser, outage: World, button: str, refusal: str
 ) -> None:
@@ -89,7 +95,6 @@ async def test_one_order_that_recovers_while_its_dialog_is_open(
     await browser.wait_for_text("2 of 3 steps done", "#summary")  # behind the dialog
     await confirm(browser)
     await browser.wait_for_text(refusal, "#notice")
-    await browser.wait_for_text("Nothing was changed", "#notice")
     assert await statuses(outage) == [Status.SUBMITTED] * 12
 
 
@@ -113,9 +118,57 @@ async def test_a_rollback_that_has_only_begun_is_reported_and_found_as_that(
     await browser.wait_for_text("11 of 11: being rolled back", "#notice")
     assert await statuses(outage) == [Status.SUBMITTED, *[Status.ABORTING] * 11]
 
-    await browser.wait_for_text("wait for http://pay:80/undo", "#attention")
+    await browser.wait_for_text("sagas wait for http://pay:80, for", "#attention")  # by two routes
     await browser.open(f"{outage.url}#status=being+rolled+back")
     await listed(browser, ORDERS[1:])
+
+
+async def tick_all_and_choose(browser: Browser, action: str) -> None:
+    await browser.click("#tick-all")
+    await browser.click("#act-on-ticked")
+    await browser.choose("#question [name=action]", action)
+    await confirm(browser)
+    await browser.wait_for_text("12 transactions?", "#question")
+
+
+async def test_a_takeover_is_no_recovery(browser: Browser, outage: World) -> None:
+    since = outage.client.state().participants[0].failing_since_unix_ms
+    await tick_all_and_choose(browser, "Force stop")
+    outage.nodes.pop(0).kill()
+    outage.leader = outage.living
+    await wait_until(AsyncMock(side_effect=lambda: outage.client.state().executors == ("n2",)), "a takeover")
+    await browser.click("#question-yes")
+    await browser.wait_for_text("12 of 12: stopped", "#notice")
+    assert outage.client.state().participants[0].failing_since_unix_ms == since
+
+
+async def test_what_has_happened_anyway_is_counted_apart(browser: Browser, outage: World) -> None:
+    await tick_all_and_choose(browser, "Roll back")
+    for gid in ORDERS[:3]:
+        await outage.client.roll_back(gid, "bob")
+        await outage.finished(gid)
+    await browser.click("#question-yes")
+    await browser.wait_for_text("3 of 12: left alone: it was rolled back already", "#notice")
+
+
+async def test_a_service_that_fails_every_call_is_one_line(browser: Browser, outage: World) -> None:
+    for number in range(6):
+        saga = saga_at(f"refund-{number}", "stock", "pay", retry_interval_s=1)
+        saga.branches[1].urls = {"compensate": "", "action": "http://pay/refund"}
+        await outage.client.submit(saga)
+    await browser.wait_for_text("18 sagas wait for http://pay:80, for ", "#attention")
+    lines = "[...document.querySelectorAll('#participants li')].filter((li) => li.innerText.includes('pay'))"
+    await browser.wait(f"{lines}.length === 1 && {lines}[0].innerText.includes('has been failing')")
+
+
+async def test_ticks_outlast_a_look_at_one_order_but_not_its_end(browser: Browser, outage: World) -> None:
+    await browser.click("#tick-all")
+    await browser.run("location.hash = 'tx=order-00'")
+    await browser.wait_for_text("order-00", "#gid")
+    await outage.client.stop("order-00", "bob")
+    await browser.run("history.back()")
+    await browser.wait("!overview.hidden")
+    await browser.wait_for_text("Act on 11 ticked", "#act-on-ticked")
 
 
 async def test_a_call_behind_an_open_circuit_breaker_can_be_repaired(browser: Browser, outage: World) -> None:

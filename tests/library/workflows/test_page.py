@@ -1,5 +1,6 @@
 """Workflows on the web page, in a real browser: holds after a restore, differences, and the timeline."""
 
+import asyncio
 from uuid import UUID, uuid4
 
 import pytest
@@ -93,3 +94,27 @@ async def test_a_workflow_s_timeline_and_a_difference_that_is_accepted(browser: 
         await confirm(browser, "harmless")
         await browser.wait_for_text("succeeded", "#summary")
     await world.cluster.__aexit__()
+
+
+async def test_a_step_that_succeeds_after_it_was_done_by_hand_is_named_a_duplicate(browser: Browser) -> None:
+    world, is_up, is_called, may_end = workflows.World(), False, asyncio.Event(), asyncio.Event()
+
+    async def pay() -> None:
+        if not is_up:
+            raise OSError("down")
+        is_called.set()
+        await may_end.wait()
+
+    async def order(run: Run) -> None:
+        await run.step(pay)
+
+    async with workflows.running(world, order) as flow, served(world.coordinator) as server:
+        await flow.start("1")
+        await browser.open(f"http://127.0.0.1:{server.port}/#tx=1")
+        await browser.click("#complete")
+        is_up = True
+        await is_called.wait()
+        await confirm(browser)
+        await browser.wait_for_text("01/action may be a duplicate", "#notice.warn")
+        may_end.set()
+        await browser.wait_for_text("is now a duplicate", "#summary")
