@@ -62,7 +62,7 @@ _SECRET_NOUN: Final = re.compile(r"auth|authori[sz]ation|cookie|cred(ential)?s?|
 """Matches the last word of a name under which even a number or a UUID is a credential."""
 _CONTENT_WORDS: Final = (
     *("body", "content", "data", "doc", "document", "input", "obj", "object", "output", "payload", "prompt"),
-    *("query", "response", "sql", "statement", "stderr", "stdout", "text"),
+    *("query", "response", "source", "sql", "statement", "stderr", "stdout", "text"),
 )
 _ANY_LABEL: Final = re.compile(r"""([\w-]+)["']?\s*[:=](?!\*\*\*)""")
 """Matches the name of each unmasked value in a string, as in a body, a header or a connection string."""

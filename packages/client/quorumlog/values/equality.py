@@ -38,7 +38,7 @@ class Difference(NamedTuple):
         if sent is not received and received not in JSON_TYPES and self.received is not MISSING:
             return f"Convert it to {received.__name__}, or annotate it as {sent.__name__}"
         if (sent is received and parts_of(self.sent) is None) or self.received is MISSING:
-            return "Use a class in which this field is not private, excluded, or changed by its own code"
+            return "Use a class whose field is not private, excluded, init=False, or changed by its own code"
         return "Annotate it with its exact type, in a field that is not private or excluded, or convert it"
 
 

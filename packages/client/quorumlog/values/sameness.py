@@ -25,6 +25,7 @@ _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 _EXACT: Final = frozenset((str, int, bool, type(None), date, UUID))
 """The classes whose `==` leaves nothing out."""
 _ADDRESS: Final = re.compile(r"0x[0-9a-fA-F]+")
+_CONVERT: Final = "Convert it to a plain dict or list, with lists for any repeated values"
 _DECLARE: Final = "Make its class a dataclass, and create it in the `default_factory` of a field"
 
 
@@ -87,7 +88,7 @@ def find_change(sent: Any, received: Any, *, is_input: bool = False) -> Differen
         for place, part, received_part in _paired_parts(sent, received):
             if change := find_change(part, received_part, is_input=is_input):
                 return change._replace(place=place + change.place)
-        if change := _find_changed_attribute(sent, received, is_input=is_input):
+        if change := _find_hidden_change(sent, received, is_input=is_input):
             return change
     if _own_state(sent) != _own_state(received):
         what = "time zone" if zone_of(sent) != zone_of(received) else "value"
@@ -103,10 +104,6 @@ def _paired_parts(sent: Any, received: Any) -> Iterator[tuple[str, Any, Any]]:
     elif isinstance(sent, Mapping):
         for pairs in zip(sent.items(), received.items(), strict=False):
             yield from (("[...]", *pair) for pair in zip(*pairs, strict=True))
-        if isinstance(sent, dict) and type(sent).items is not dict.items:
-            shown = dict(sent.items())  # the forms of Django and Flask show one of the values that they hold
-            hidden = [(key, held) for key, held in dict.items(sent) if held is not shown.get(key)]
-            yield from (("[...]", held, dict.get(received, key, MISSING)) for key, held in hidden)
     elif isinstance(sent, list | tuple | deque):
         yield from ((f"[{index}]", *pair) for index, pair in enumerate(zip(sent, received, strict=False)))
     elif (fields := parts_of(sent)) is not None:
@@ -114,8 +111,13 @@ def _paired_parts(sent: Any, received: Any) -> Iterator[tuple[str, Any, Any]]:
         yield from ((f".{name}", part, others.get(name, MISSING)) for name, part in fields.items())
 
 
-def _find_changed_attribute(sent: Any, received: Any, *, is_input: bool) -> Difference | None:
-    """Like `find_change`, for undeclared attributes, as `__post_init__` sets them. A cache does not count."""
+def _find_hidden_change(sent: Any, received: Any, *, is_input: bool) -> Difference | None:
+    """Like `find_change`, for state outside fields and items, as from `__post_init__`. A cache is none."""
+    if isinstance(sent, dict) and type(sent).items is not dict.items:
+        shown = dict(sent.items())  # the forms of Django and Flask show one of the values that they hold
+        for key, held in dict.items(sent):
+            if held is not shown.get(key) and find_change(held, dict.get(received, key, MISSING)):
+                return Difference(sent, received, "its repeated values would be lost", advice=_CONVERT)
     is_plain_type = isinstance(sent, (*JSON_TYPES, tuple, set, Mapping)) and not isinstance(sent, Enum)
     declared = getattr(sent, "__dataclass_fields__", ())
     for name, part in getattr(sent, "__dict__", {}).items() if is_plain_type or is_dataclass(sent) else ():
@@ -128,7 +130,7 @@ def _find_changed_attribute(sent: Any, received: Any, *, is_input: bool) -> Diff
         if is_alike and not (has_equality and parts_of(part)) and not _has_same_state(part, other, {}):
             change = Difference(part, other, f"its {type(part).__name__} would be reset")
         if change:
-            advice = _DECLARE if is_dataclass(sent) else "Convert it to a plain dict, list or the like"
+            advice = _DECLARE if is_dataclass(sent) else _CONVERT
             return change._replace(place=f".{name}{change.place}", advice=advice)
     return None
 

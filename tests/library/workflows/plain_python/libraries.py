@@ -27,6 +27,7 @@ import aiohttp
 import asyncpg
 import grpc
 import httpx
+import jinja2
 import multidict
 import pydantic
 import pymysql
@@ -297,6 +298,11 @@ def parsing():
 @error(lambda v: v.lineno, halts={lambda v: v.text: CONTENT})
 def syntax():
     compile(f"key = {SECRET} +", "settings", "exec")
+
+
+@error(lambda v: v.lineno, halts={lambda v: v.source: CONTENT})
+def template():
+    jinja2.Template("{% unknown " + SECRET)
 
 
 @error(halts={lambda v: v.errors(): "cannot be stored"})

@@ -154,7 +154,7 @@ HALTS[returning("a_defaultdict_of_a_lambda", lambda: defaultdict(lambda: 1))] = 
 class GatewayError(Exception):
     """As in SDKs, its text and its defaults hide what is missing."""
 
-    code = response = api_key = None
+    code = response = api_key = report = None
 
     def __init__(self, code, **more):
         super().__init__()
@@ -241,7 +241,7 @@ failing(
 )
 failing("a_refusal", seat_taken, lambda error: (error.args, error.others, error.offer))
 failing("a_final_error", lambda: GatewayError(1), lambda error: error.code, Retry(final=GatewayError))
-for lost, value in {"response": object(), "api_key": "sk-1", "code": "x" * 501}.items():
+for lost, value in {"response": object(), "api_key": "sk-1", "report": "x" * 501}.items():
     error = partial(GatewayError, **{"code": 1, lost: value})
     HALTS[failing(f"a_lost_{lost}", error, partial(read_or_fall_back, lost))] = (
         f"the attribute `{lost}` of this GatewayError is not in the journal"

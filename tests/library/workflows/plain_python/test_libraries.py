@@ -42,7 +42,9 @@ def test_a_result_is_used_as_in_plain_python(name: str) -> None:
 
 @pytest.mark.parametrize("name", REFUSED_RESULTS)
 def test_or_else_it_is_refused_with_a_remedy(name: str) -> None:
-    with pytest.raises(NotStorable, match=r"(?i)convert it"):
+    with pytest.raises(
+        NotStorable, match="lists for any repeated" if "repeated" in name else "(?i)convert it"
+    ):
         copy_of(REFUSED_RESULTS[name]())
 
 
