@@ -119,7 +119,7 @@ class JsonReplica[S](Replica[ImageFiles]):
     def _keeps_refusals(self) -> bool:
         return self.follows_log and not self.is_switched
 
-    def _run(self, command: object) -> object:
+    def _run(self, command: object, *, has_succeeded: bool) -> object:
         return self._function(self.state, command)
 
     def _keep(self, command: Command, result: object) -> object:

@@ -59,7 +59,10 @@ class Rebuild(NamedTuple):
 
 def copy_state(source: str, target: str) -> None:
     """Copy a stopped member's state directory, without backups and incoming snapshots. Raises OSError."""
-    shutil.copytree(source, target, ignore=shutil.ignore_patterns("diverged-*", "replaced-*", "*.incoming"))
+    os.mkdir(target, 0o700)  # the source's modes may forbid writing
+    for entry in os.scandir(source):
+        if not (entry.name.startswith(("diverged-", "replaced-")) or entry.name.endswith(".incoming")):
+            (copy_state if entry.is_dir() else shutil.copyfile)(entry.path, f"{target}/{entry.name}")
 
 
 class Files:

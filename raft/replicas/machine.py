@@ -80,6 +80,7 @@ class ReadyMadeMachine[R: Replica[Any]](CheckedMachine):
         self._replica.is_switched = True
 
     def use_copy_of(self, source: str, path: str) -> None:
+        type(self._replica.files)(source).check_kind()
         copy_state(source, path)
         self.use_directory(path)
 

@@ -191,7 +191,7 @@ class Replica[F: Files](ABC):
             self._failures.append(command.index)
             return Refused(f"the command is unknown to version {version}, which proposed it")
         try:
-            result = self._run(decoded)
+            result = self._run(decoded, has_succeeded=not must_fail and voted.covers(command.index))
         except MemoryError:
             raise  # the other members may have had more memory
         except Refused as refusal:
@@ -228,8 +228,8 @@ class Replica[F: Files](ABC):
         return error
 
     @abstractmethod
-    def _run(self, command: object) -> object:
-        """Call the user's `apply`. `_keep` or `_roll_back` follows."""
+    def _run(self, command: object, *, has_succeeded: bool) -> object:
+        """Call the user's `apply`. `_keep` or `_roll_back` follows. `has_succeeded` is what the vote says."""
 
     @abstractmethod
     def _keep(self, command: Command, result: object) -> object:

@@ -15,13 +15,17 @@ ROW_FOOTPRINT_BYTES: Final = 200
 KEY_FOOTPRINT_BYTES: Final = 64
 """The same for a key that an iteration yields without its value."""
 _ITEM_BYTES: Final = 32
+_DEQUE_BYTES: Final = 700
+"""Even an empty deque takes this much."""
 
 
 def footprint(text: bytes | None) -> int:
-    """Return what a row's text counts: twice its size, and more for each comma and opening bracket."""
+    """Return what a row's text counts: twice its size, and more for each comma, opening bracket and deque."""
     if text is None:
         return 0
-    return (2 + _ITEM_BYTES) * len(text) - _ITEM_BYTES * len(text.translate(None, b",[{"))
+    items = len(text) - len(text.translate(None, b",[{"))
+    deques = text.count(b'["deque"') if text.startswith(b"#") else 0
+    return 2 * len(text) + _ITEM_BYTES * items + _DEQUE_BYTES * deques
 
 
 def too_large() -> Refused:

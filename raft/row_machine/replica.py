@@ -125,8 +125,9 @@ class RowReplica(Replica[RowFiles]):
         proposals.remember(database, proposal_id, data, result)
         return result
 
-    def _run(self, command: object) -> object:
-        is_limited = self.is_switched or not self.follows_log
+    def _run(self, command: object, *, has_succeeded: bool) -> object:
+        # An older release may have accepted it, also after SWITCH.
+        is_limited = (self.is_switched or not self.follows_log) and not has_succeeded
         return self._runner.run(self.database.rows, command, FOOTPRINT_BYTES_MAX if is_limited else None)
 
     def _keep(self, command: Command, result: object) -> object:

@@ -18,9 +18,9 @@ PAGE_KEYS_MAX: Final = 256
 """The most keys that a scan reads at once. It begins with few, since often only the first is needed."""
 
 _CHECKSUM_MASK: Final = (1 << 31) - 1
-_ROWS_PER_STATEMENT: Final = (512, 16, 1)
-"""A thread must wait for the GIL after each statement, so one stores many rows. Each size is compiled
-once."""
+_ROWS_PER_STATEMENT: Final = (256, 16, 1)
+"""A thread must wait for the GIL after each statement, so one stores many rows. Old versions of SQLite allow
+999 parameters. Each size is compiled once."""
 
 
 class Statements(Protocol):

@@ -1,5 +1,7 @@
 """No command takes a member down by what it touches."""
 
+import sys
+from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 
@@ -9,6 +11,8 @@ import pytest
 import raft
 from raft.common.origin import ROLLBACK_LEVEL
 from raft.replicas.comparison import Comparison
+from raft.replicas.outcomes import Outcomes
+from raft.replicas.votes import Vote
 from raft.row_machine import encoding, replica
 from raft.row_machine.footprint import FOOTPRINT_BYTES_MAX, ROW_FOOTPRINT_BYTES, footprint
 from tests.raft.row_machine.machines import ledger, run
@@ -29,7 +33,7 @@ def test_the_limit_never_changes_and_admits_what_the_manual_says():
     assert footprint(b'{"a":[1,2]}') == 2 * 11 + 3 * 32
     small = orjson.dumps({f"field{number}": "x" * 7 for number in range(10)}).ljust(200)
     assert 200_000 * (ROW_FOOTPRINT_BYTES + 64 + footprint(small)) < FOOTPRINT_BYTES_MAX
-    assert 380 * (ROW_FOOTPRINT_BYTES + footprint(b"x" * (256 << 10))) < FOOTPRINT_BYTES_MAX
+    assert footprint(encoding.encode_row([deque(), deque()])[0]) > 2 * sys.getsizeof(deque())
 
 
 def create(rows, reached):
@@ -93,6 +97,13 @@ def test_a_lack_of_memory_is_never_an_outcome(monkeypatch, error, reaction):
     monkeypatch.setattr(encoding.orjson, "loads", fail)
     with pytest.raises(MemoryError):
         run(machine, ["close", 0])
+
+
+def test_a_command_that_an_older_release_has_accepted_is_replayed_without_the_limit(small_limit):
+    machine = raft.RowMachine(ledger)
+    machine._replica.vote = Vote(Outcomes(2, failures=[2]), 2)
+    accepted, refused, new = run(machine, *[["open", 0, ROWS]] * 3)
+    assert accepted is None and "work in pages" in str(refused) and "work in pages" in str(new)
 
 
 def test_the_limit_begins_when_every_member_knows_it_and_the_log_replays_as_before(

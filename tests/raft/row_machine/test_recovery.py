@@ -152,7 +152,7 @@ async def test_a_damaged_backup_is_refused_and_leaves_nothing(site, make):
             await site.recover("new", make(apply), "damaged")
         assert os.listdir(site.path / "new") == ["LOCK"]
     other = json_machine if make is raft.RowMachine else raft.RowMachine
-    for source, words in (("backup", "intact state of a"), ("old", "holds the state of a")):
+    for source, words in (("backup", "intact state of a"), ("old", "old/state holds the state of a")):
         with pytest.raises(raft.StorageError, match=words):
             await site.recover("new", other(apply), source)
     await site.recover("new", make(apply), "backup")
