@@ -30,7 +30,7 @@ SECTIONS: Final = {
 INTERNAL_METHODS: Final = {"metadata", "to_request"}
 """They convert a value for the wire, and only the client calls them."""
 
-_MODULE_PREFIX: Final = re.compile(r"\b(acks|results|wire)\.")
+_MODULE_PREFIX: Final = re.compile(r"\b(acks|kvstore\.client|results|wire)\.")
 _OBVIOUS_ANNOTATION: Final = re.compile(
     r"""
       :\ (?: bool(?==(?:True|False)) | int(?==\d) | str(?==') )   # the default shows it

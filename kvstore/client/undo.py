@@ -21,10 +21,10 @@ on its keys being unchanged since they were classified.
 No other state is stored. After an interruption, the next run sees the finished keys as already undone.
 """
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Final, Literal, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 from kvstore import registry
 from kvstore.client.auth import Auth
@@ -47,7 +47,7 @@ from kvstore.client.failover import Failover
 from kvstore.client.history import moved_keys
 from kvstore.client.operations import LARGEST_INT64, TXN_OPERATIONS_MAX, Compare, Delete, Put, Txn
 from kvstore.client.permissions import has_unreadable_keys, probe, readable_ranges
-from kvstore.client.results import AckReport, KeyValue
+from kvstore.client.results import AckReport, KeyValue, UndoProgress
 from kvstore.key_ranges import RESERVED_PREFIX, KeyRange, prefix_range
 from kvstore.lock_leases import KEPT_ALIVE_LEASES, LOCK_LEASES
 
@@ -61,9 +61,6 @@ _WRITE_BYTES: Final = 32
 _ATTEMPTS_MAX: Final = 20
 """The maximum number of attempts per txn. Without a limit, a client that keeps rewriting a key with the same
 value would make the undo retry forever."""
-
-type UndoProgress = Callable[[Literal["checking", "writing"], int, int], None]
-"""A callback that receives the stage, the number of keys done in it, and the total (0 while unknown)."""
 
 
 @dataclass(slots=True)

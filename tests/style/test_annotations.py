@@ -2,6 +2,7 @@
 
 import inspect
 import pkgutil
+import typing
 from importlib import import_module
 
 import pytest
@@ -48,3 +49,18 @@ def test_every_signature_can_be_read(package):
     assert {
         f"{each.__module__}.{each.__qualname__}": text for each in defined if (text := problem(each))
     } == {}
+
+
+def public_functions(module):
+    for name in module.__all__:
+        value = getattr(module, name)
+        members = inspect.getmembers_static(value) if inspect.isclass(value) else [("", value)]
+        for attribute, member in members:
+            function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+            if inspect.isfunction(function) and (attribute == "__init__" or not attribute.startswith("_")):
+                yield function
+
+
+@pytest.mark.parametrize("name", ["raft", "raft.bootstrap", "raft.testing", "kvstore.client"])
+def test_the_type_hints_of_public_functions_can_be_resolved(name):
+    assert [typing.get_type_hints(function) for function in public_functions(import_module(name))]

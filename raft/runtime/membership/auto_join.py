@@ -11,6 +11,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from importlib import import_module
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raft.core.errors import RaftError, Stopping
@@ -34,6 +35,8 @@ from raft.transport.interface import ClusterDescription, DescribeFailed, JoinRef
 if TYPE_CHECKING:
     from raft.runtime.driver import Driver
     from raft.runtime.node import Node
+else:
+    type Node = import_module("raft.runtime.node").Node  # for `typing.get_type_hints`; node.py imports this
 
 logger = logging.getLogger(__name__)
 
