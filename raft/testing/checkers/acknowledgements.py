@@ -14,6 +14,7 @@ from raft.core.messages import MemberAcks
 from raft.core.types import Entry, Membership, NodeId
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.testing.checkers.invariants import Violation
+from raft.testing.checkers.linearizability import Operation
 from raft.testing.world.interface import World
 
 
@@ -23,14 +24,13 @@ class AckChecker:
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def check_answer(self, number: int, ack_request: AckRequest | None, answer: object) -> None:
+    def check_answer(self, write: Operation, ack_request: AckRequest | None, answer: object) -> None:
         """Check the answer to a write that was applied. `answer` is AckedResult, PolicyUnmet, or the bare
         result if no acks were requested. Raises Violation."""
-        cluster, answers = self._world.cluster, self._world.answers
-        index = answers.positions.get(number)
+        index = self._world.answers.index_of(write)
         if index is None:
             return  # AnswerChecker reports a write that is missing from the log
-        entry = cluster.committed[index]
+        entry = self._world.cluster.committed[index]
         counts = self._world.counts
         if isinstance(answer, PolicyUnmet):
             counts["writes_unmet" if answer.is_known else "writes_met_unknown"] += 1

@@ -82,6 +82,10 @@ class AnswerChecker:
             if entry.kind == EntryKind.COMMAND:
                 self._committed_write(entry.index, decode_payload(entry.data)[1])
 
+    def index_of(self, write: Operation) -> LogIndex | None:
+        """Return the log position of a write, if it is committed."""
+        return self.positions.get(write.number)
+
     def write_returned(self, operation: Operation, result: object) -> None:
         """Check a write that was acknowledged with `result`."""
         number = operation.number

@@ -114,7 +114,7 @@ class ClientCalls:
             return
         if call.operation.write is not None:
             answer = error or future.result()
-            self._acks.check_answer(call.operation.number, call.ack_request, answer)
+            self._acks.check_answer(call.operation, call.ack_request, answer)
             boxed = answer.result if isinstance(answer, PolicyUnmet | AckedResult) else answer
             assert isinstance(boxed, Boxed)
             call.client.write_returned(call.operation, boxed.result)

@@ -17,6 +17,7 @@ import pytest
 
 import raft
 from raft.testing import CheckFailed, check
+from raft.testing.checkers.acknowledgements import AckChecker
 from raft.testing.checkers.invariants import Violation
 from raft.testing.faults.profile import draw_profile
 from raft.testing.second_process import Applied
@@ -118,6 +119,12 @@ def test_a_correct_machine_passes_with_the_default_seeds() -> None:
         ).encode()
 
     assert check(ledger.Ledger, draw, digest=digest, in_second_process=False)["snapshots_installed"]
+
+
+def test_the_acknowledgements_of_writes_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AckChecker, "_is_met", lambda *_: False)
+    with pytest.raises(CheckFailed, match="acknowledged_as_said"):
+        check(lambda _: raft.JsonMachine(list.append, []), lambda _: [1], seeds=[0], in_second_process=False)
 
 
 @pytest.mark.slow
