@@ -98,7 +98,7 @@ SUITES: Final = {
     ),
     "upgrades": Suite(
         tests="compatibility/",
-        sources="proto/ raft/storage/ raft/transport/ kvstore/storage/ coordinator/storage/",
+        sources="proto/ raft/ kvstore/ coordinator/ packages/ quorumlog_server/ quorumlog_cli/",
         needs="fault-tools",
         workers=4,  # a member that starts on a copied directory waits for 15 s
         has_fixed_ports=True,

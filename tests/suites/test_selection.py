@@ -72,11 +72,11 @@ def test_the_guide_for_contributors_shows_the_table():
     [
         ("docs/tour.md", "docs"),
         ("README.md", "docs"),
-        ("raft/core/raft.py", "raft explorer store clusters members faults"),
-        ("raft/testing/check.py", "raft store clusters members faults mutations"),
+        ("raft/core/raft.py", "raft explorer store clusters members faults upgrades"),
+        ("raft/testing/check.py", "raft store clusters members faults upgrades mutations"),
         ("tests/cluster_simulator/world/disk.py", "clusters cluster-mutations"),
         ("tests/sites/test_cases.py", "clusters"),
-        ("coordinator/coordinator.py", "clusters transactions workflows workflow-seeds interop"),
+        ("coordinator/coordinator.py", "clusters transactions workflows workflow-seeds interop upgrades"),
         ("tests/cli/test_typos.py", "cli"),
         ("tests/library/databases/test_xa.py", "databases"),
         ("tests/library/conftest.py", "transactions workflows databases"),
@@ -85,6 +85,14 @@ def test_the_guide_for_contributors_shows_the_table():
 )
 def test_a_change_selects_the_suites_of_its_folder(path, suites):
     assert selected([path]) == suites.split()
+
+
+def test_every_package_that_can_store_something_selects_the_upgrades():
+    """Any of their files may define a stored format: a key, a hash, a sentence that is parsed later."""
+    packages = [*ROOT.glob("*/__init__.py"), *ROOT.glob("packages/*/*/__init__.py"), *ROOT.glob("proto/*/")]
+    paths = {path.relative_to(ROOT).as_posix() for path in packages}
+    others = {path.partition("/")[0] for path in paths if "upgrades" not in selected([path])}
+    assert len(paths) > 8 and others <= {"bench", "examples", "ngrpc", "tests"}
 
 
 @pytest.mark.parametrize(
