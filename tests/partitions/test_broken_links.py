@@ -8,7 +8,7 @@ from kvstore.client import Unavailable
 
 pytestmark = pytest.mark.slow
 
-patient_voters = pytest.mark.quorumlog_cluster(flags=["--election-timeout=3000"])
+patient_voters = pytest.mark.quorumlog_cluster(flags=["--election-timeout=2000"])
 """On a busy machine, nothing but the fault may cause an election."""
 
 
@@ -64,7 +64,7 @@ def test_a_partial_partition_does_not_depose_the_leader(quorumlog_cluster):
     wait_until_it_misses_the_leader(cluster, cut_off)
 
     with pytest.raises(Unavailable):
-        cluster.client(cut_off, timeout_s=2).get("color")
+        cluster.client(cut_off, timeout_s=1).get("color")
     cluster.client(between, timeout_s=30).put("color", "blue")
     assert (cluster.leader(), status_of(cluster, between).raft_term) == (leader, term)
     cluster.assert_linearizable()

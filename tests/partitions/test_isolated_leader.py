@@ -4,10 +4,11 @@ import pytest
 
 from kvstore.client import OutcomeUnknown, Unavailable
 
-# A leader steps down after an election timeout without a majority. These tests need it to lead until then.
-pytestmark = [pytest.mark.slow, pytest.mark.quorumlog_cluster(flags=["--election-timeout=3000"])]
+pytestmark = pytest.mark.slow
 
 
+# A leader steps down after an election timeout without a majority. It must get the write before then.
+@pytest.mark.quorumlog_cluster(flags=["--election-timeout=2000"])
 def test_a_deposed_leaders_entry_is_replaced(quorumlog_cluster):
     cluster = quorumlog_cluster
     old, others = cluster.leader(), cluster.followers()
@@ -36,4 +37,4 @@ def test_an_isolated_leader_answers_no_read(quorumlog_cluster):
     cluster.isolate(leader)
 
     with pytest.raises(Unavailable):
-        client.get("color", timeout_s=2)
+        client.get("color", timeout_s=1)

@@ -9,7 +9,9 @@ from kvstore.client import PolicyUnmet
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.quorumlog_cluster(zones=["main", "main", "dr"], ack_policy="--require zone:2"),
+    pytest.mark.quorumlog_cluster(
+        zones=["main", "main", "dr"], ack_policy="--require zone:2 --wait-timeout 1s"
+    ),
 ]
 
 

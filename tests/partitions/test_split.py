@@ -17,7 +17,7 @@ def test_the_minority_refuses_writes(quorumlog_cluster):
     for node in n1, n2:
         # Until a node has noticed the partition, it accepts the write, and can then say nothing about it.
         with pytest.raises((Unavailable, OutcomeUnknown)):
-            cluster.client(node, timeout_s=2).put("color", "red")
+            cluster.client(node, timeout_s=1).put("color", "red")
     cluster.client(*majority, timeout_s=30).put("color", "blue")
     cluster.recover()
     assert cluster.client(n1, timeout_s=30).get("color").value == b"blue"
@@ -35,7 +35,7 @@ def test_the_minority_returns_stale_data_only_on_request(quorumlog_cluster):
     majority.put("color", "blue")
 
     with pytest.raises(Unavailable):
-        minority.get("color", timeout_s=2)
+        minority.get("color", timeout_s=1)
     assert minority.get("color", serializable=True).value == b"red"
 
 
