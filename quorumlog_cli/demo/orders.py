@@ -21,6 +21,7 @@ from quorumlog_cli.cluster.disk import scratch_directory
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.record import Claim
+from quorumlog_cli.tx.client import CoordinatorClient, RequestError
 
 TIMEOUT_S: Final = 30.0
 EFFECTS: Final = {"succeed": ["reserve", "pay"], "failed": ["reserve", "release"]}
@@ -37,7 +38,7 @@ class Orders:
 
     @contextlib.asynccontextmanager
     async def open(self) -> AsyncIterator[None]:
-        """Run the service."""
+        """Run the service. Raises TransactionError, ClusterError."""
         os.environ.pop(SECRET_VARIABLE, None)  # the demo's nodes do not have the user's secret
         with scratch_directory() as directory:
             self._connect = partial(sqlite3.connect, directory / "orders.db")
@@ -49,14 +50,34 @@ class Orders:
             app.add_routes(
                 web.post(f"/{step}", self._handler(step)) for step in ("reserve", "pay", "release")
             )
+            app.router.add_post("/ping", _ping)
             runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
             await runner.setup()
             try:
                 await web.TCPSite(runner, "127.0.0.1", 0).start()
                 self._url = f"http://127.0.0.1:{runner.addresses[0][1]}"
+                await self._start_executors()
                 yield
             finally:
                 await runner.cleanup()
+
+    async def _start_executors(self) -> None:
+        """Make each node execute the orders that it accepts. A node begins to once it has seen a saga."""
+        client = CoordinatorClient(self._nodes[0].coordinator_url, token="", timeout_s=TIMEOUT_S)
+
+        async def warm_up(node: Node) -> None:
+            async with Coordinator(node.coordinator_url) as coordinator:
+                await coordinator.run(Saga().step(f"{self._url}/ping"))
+
+        async def are_started() -> bool:
+            executors: Sequence[str] = ()
+            with contextlib.suppress(RequestError):
+                executors = (await asyncio.to_thread(client.status))["executors"]
+            missing = [node for node in self._nodes if node.name not in executors]
+            await asyncio.gather(*map(warm_up, missing))
+            return not missing
+
+        await wait_until(are_started, "every node executes transactions", TIMEOUT_S)
 
     def _handler(self, step: str) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         @aiohttp_participant(self._connect)
@@ -112,6 +133,10 @@ class Orders:
             for gid, step in connection.execute("SELECT gid, step FROM effects ORDER BY rowid"):
                 effects[gid].append(step)
         return effects
+
+
+async def _ping(_: web.Request) -> web.Response:
+    return web.Response()
 
 
 def judge_orders(statuses: Mapping[str, str], effects: Mapping[str, list[str]]) -> Claim:

@@ -66,5 +66,6 @@ def test_a_partial_partition_does_not_depose_the_leader(quorumlog_cluster):
     with pytest.raises(Unavailable):
         cluster.client(cut_off, timeout_s=1).get("color")
     cluster.client(between, timeout_s=30).put("color", "blue")
+    cluster.recover()
     assert (cluster.leader(), status_of(cluster, between).raft_term) == (leader, term)
     cluster.assert_linearizable()

@@ -6,7 +6,7 @@ from contextlib import closing
 from functools import partial
 
 import pytest
-from aiohttp import web
+from aiohttp import ClientSession, web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import Coordinator, Saga, aiohttp_participant, create_table
@@ -40,6 +40,11 @@ def test_a_transfer_cannot_spend_what_the_other_side_has_spent(quorumlog_cluster
     assert balances == {b"account/ada": b"0", b"account/cy": b"10"}
 
 
+async def executors_of(node):
+    async with ClientSession(node.coordinator_url) as session, session.get("/v1/status") as response:
+        return (await response.json())["executors"]
+
+
 async def test_the_majority_finishes_a_saga_and_each_step_takes_effect_once(quorumlog_cluster, tmp_path):
     cluster = quorumlog_cluster
     n1, n2, n3 = cluster.nodes
@@ -47,30 +52,35 @@ async def test_the_majority_finishes_a_saga_and_each_step_takes_effect_once(quor
     with closing(connect()) as database:
         create_table(database)
         database.execute("CREATE TABLE done (step TEXT)")
-    calls = []
+    payments = []
 
     @aiohttp_participant(connect)
     def do(cursor, step):
         cursor.execute("INSERT INTO done VALUES (?)", [step])
 
     async def pay(request):
-        calls.append("pay")
-        if len(calls) == 1:  # n1 executes the saga, and cannot record that this call succeeds
+        payments.append(request)
+        if len(payments) == 1:  # n1 executes the saga, and cannot record that this call succeeds
             await asyncio.to_thread(cluster.partition, [n1], [n2, n3])
         return await do(request)
 
     app = web.Application()
-    app.add_routes([web.post("/reserve", do), web.post("/release", do), web.post("/pay", pay)])
-    async with TestServer(app) as shop, Coordinator(n1.coordinator_url) as minority:
+    app.add_routes([web.post("/do", do), web.post("/pay", pay)])
+    async with TestServer(app) as shop, Coordinator(n1.coordinator_url) as minority, asyncio.timeout(60):
         url = f"http://127.0.0.1:{shop.port}"
-        order = Saga()
-        order.step(f"{url}/reserve", compensate=f"{url}/release", payload="reserve")
-        order.step(f"{url}/pay", payload="pay")
-        await minority.submit(order)
+        # A new node begins to execute sagas once it has seen one. Until then, another node may get ours.
+        while n1.name not in await executors_of(n1):
+            await minority.run(Saga().step(f"{url}/do", payload="warm up"))
 
-        async with Coordinator(cluster.coordinator_urls(n2, n3)) as majority, asyncio.timeout(60):
-            await majority.run(order)  # the same id, so this only waits for the saga's end
+        order = Saga().step(f"{url}/do", compensate=f"{url}/undo", payload="reserve")
+        await minority.submit(order.step(f"{url}/pay", payload="pay"))
+        async with Coordinator(cluster.coordinator_urls(n2, n3)) as majority:
+            status = None
+            while status != "succeed":
+                await asyncio.sleep(0.2)
+                status = (await majority.find(order.gid)).status
 
-    assert len(calls) > 1, "another node has repeated the call"
+    assert len(payments) > 1, "another node has repeated the call"
     with closing(connect()) as database:
-        assert database.execute("SELECT step FROM done").fetchall() == [("reserve",), ("pay",)]
+        done = database.execute("SELECT step FROM done WHERE step != 'warm up'").fetchall()
+    assert done == [("reserve",), ("pay",)]
