@@ -86,6 +86,12 @@ def test_a_shape_needs_returns_and_never_moves_an_instant() -> None:
     assert repr(received(MORNING, in_utc)) == repr(MORNING.astimezone(UTC))
 
 
+def test_a_value_that_was_sent_stays_set_if_items_are_moved() -> None:
+    by_name = Annotated[list[Change], AfterValidator(lambda changes: sorted(changes, key=lambda c: c.name))]
+    changes = received([Change(name="b", address="Oslo"), Change(name="a")], by_name)
+    assert changes[1].model_dump(exclude_unset=True) == {"name": "b", "address": "Oslo"}
+
+
 def test_a_shape_shows_nothing_that_the_json_leaves_out() -> None:
     change = Change()
     change._notes["hunter2"] = MORNING

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, unquote, unquote_plus
+from uuid import UUID
 
 from .frozen_names import is_credential_name
 from .grpc_calls import method_of
@@ -58,8 +59,10 @@ _LABEL: Final = re.compile(r"""(?<![\w%\[\]-])([\w%\[\]-]++)(?:=|\\?["']\s*:\s*|
 """Matches what precedes a value in `cvv=a`, `"cvv": a`, `cvv: 1` or `<cvv>1`, but not in "pin: try again"."""
 _LABELLED_VALUE: Final = re.compile(r"""\\?"[^"]*"?|'[^']*'?|[^\s&,;<"')}\]]+""")
 
-_SECRET_NOUN: Final = re.compile(r"auth|authori[sz]ation|cookie|cred(ential)?s?|jwt|key|session|sig(nature)?")
-"""Matches the last word of a name under which even a number or a UUID is a credential."""
+_SECRET_NOUN: Final = re.compile(
+    r"\b(auth|authori[sz]ation|cookie|cred(ential)?s?|jwt|key|secret id|session(id)?|sig(nature)?|value)$"
+)
+"""Matches the words of a name like a credential's under which even a number or an id is one."""
 _CONTENT_WORDS: Final = (
     *("body", "content", "data", "doc", "document", "input", "obj", "object", "output", "payload", "prompt"),
     *("query", "response", "source", "sql", "statement", "stderr", "stdout", "text"),
@@ -159,11 +162,11 @@ def _is_code(words: str, *, is_inside_code: bool = False) -> bool:
 def reason_to_omit(name: str, value: object) -> str:
     """Return why an attribute of an error must not be stored: "credential", "content" or "link", or else "".
 
-    A name that only resembles a credential's does not count for an id, or for anything but a string.
+    A name that only resembles a credential's does not count for an id, a number or a date.
     """
     words, text = _words(name), str(value)
     last = words.rpartition(" ")[2]
-    is_noun = (isinstance(value, str) and last != "id") or _SECRET_NOUN.fullmatch(last)
+    is_noun = (isinstance(value, str | UUID) and last != "id") or _SECRET_NOUN.search(words)
     if (is_noun and _SECRET_NAME.search(name)) or _is_code(words) or _TOKEN.search(words):
         return "credential"
     if last in _CONTENT_WORDS or redact(text) != text:

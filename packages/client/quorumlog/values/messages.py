@@ -2,7 +2,7 @@
 
 It travels beside the plain JSON, and has only those keys of `shapes.py`. The sender does not know the
 receiver's annotation, and the receiver does not trust the sender. So it names no class, changes no value, and
-is ignored where it does not fit.
+marks no field as unset that differs from its default.
 """
 
 import json
@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 from .._protocol.stored_text import Shape
 from .adapters import is_converted
 from .codec import from_json_strict
-from .parts import is_model, path_key
+from .parts import has_default, is_model, path_key
 from .shapes import Restorer, group_shapes, is_collection, ordered_parts, zone_shape
 
 _KEYS: Final = ("unset", "zone", "fold", "keys", "parts")
@@ -54,6 +54,9 @@ def from_message(text: str, shape: str, annotation: Any) -> Any:
 class _Restorer(Restorer):
     def restore(self, value: Any, shape: Shape) -> Any:
         shape = {key: shape[key] for key in _KEYS if key in shape}
+        if is_model(value):  # a serializer or a validator may have moved items, or have set a field
+            unset = type(value).__pydantic_fields__.keys() & shape.get("unset", ())
+            shape["unset"] = [name for name in unset if has_default(value, name)]
         if not isinstance(value, datetime | time):
             return super().restore(value, shape)
         with suppress(LookupError):  # this machine lacks the zone

@@ -158,7 +158,8 @@ def _state_of(value: Any) -> Sequence[Any]:
         reduced = value.__reduce_ex__(4)
         return [attributes, *reduced[:3], *(list(items or ()) for items in reduced[3:5])]
     except Exception:  # a class may raise anything to say that it cannot be copied
-        return [attributes, _ADDRESS.sub("", repr(value))]
+        is_unreadable = hasattr(value, "copy") and not isinstance(value, Mapping)  # such as a hash
+        return [attributes, id(value) if is_unreadable else _ADDRESS.sub("", repr(value))]
 
 
 def _has_equality(kind: type) -> bool:

@@ -319,7 +319,8 @@ class SdkError(Exception):
 KEPT = {"status_code": 402, "max_tokens": 4_096, "session_id": "cs_1", "authorization_id": ID}
 KEPT |= {"detail": "the card has expired", "token_expires": date(2027, 5, 1), "pin_attempts": 2}
 LOST = {"pin": int(SECRET), "cardCvv": SECRET, "api_key": int(SECRET), "session": UUID(SECRET.zfill(32))}
-LOST |= {"_password": SECRET, "hint": f"use Bearer {SECRET}"}
+LOST |= {"_password": SECRET, "hint": f"use Bearer {SECRET}", "secret_id": SECRET, "token_value": int(SECRET)}
+LOST |= {"key_material": LOST["session"]}
 
 
 @error(
@@ -331,7 +332,19 @@ def sdk():
     raise SdkError(**KEPT, **LOST, link=f"https://pay.example/?t={SECRET}", raw_body=SECRET, report="x" * 501)
 
 
-@error(halts={lambda v: v.args[0]: "a URL"})
+class Masked(str):
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "declined"
+
+
+@error(halts={lambda v: v.password: CREDENTIAL})
+def masked_password():
+    raise SdkError(password=Masked(SECRET))
+
+
+@error(lambda v: type(v) is PermissionError, lambda v: v.args[0] == str(v))
 def link_as_the_message():
     raise PermissionError("https://login.example/consent?app=travel")
 

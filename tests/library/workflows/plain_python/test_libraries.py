@@ -1,5 +1,6 @@
 """What real libraries return and raise comes back from the journal as in plain Python, or halts."""
 
+import hashlib
 import io
 import json
 import logging
@@ -13,6 +14,8 @@ from uuid import UUID
 
 import pytest
 import requests
+from rich.console import Console
+from rich.traceback import Traceback
 
 from quorumlog import Refused, Retry, Run, StepFailed, Workflows
 from quorumlog._protocol.entries import FORMAT_SHAPES, FORMAT_VALUES, Entry
@@ -123,6 +126,16 @@ def test_a_helper_is_never_reset(name: str) -> None:
         copy_of(answer, Answer)
 
 
+def test_a_helper_whose_state_cannot_be_read_is_refused() -> None:
+    @dataclass
+    class Upload:
+        def __post_init__(self) -> None:
+            self.digest = hashlib.sha256()
+
+    with pytest.raises(NotStorable, match="would be reset"):
+        copy_of(Upload(), Upload)
+
+
 # --- errors -------------------------------------------------------------------------------------------------
 
 
@@ -145,6 +158,7 @@ def logged(error: BaseException) -> str:
     logger, stream = logging.Logger("shop"), io.StringIO()
     logger.addHandler(logging.StreamHandler(stream))
     logger.error("%s, %r, from %s, %r", error, error, error.__cause__, error.__cause__, exc_info=error)
+    Console(file=stream).print(Traceback.from_exception(type(error), error, None))
     return stream.getvalue()
 
 

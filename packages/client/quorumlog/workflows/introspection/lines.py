@@ -17,6 +17,8 @@ type Stack = Iterable[tuple[FrameType, int]]
 """Frames and their line numbers, innermost first."""
 
 _LIBRARIES: Final = ("<frozen ", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
+_REPORTERS: Final = ("loguru", "rich", "sentry_sdk", "structlog")
+"""Packages that print errors. They count only as the direct reader, since they also wrap whole functions."""
 
 
 class Location(NamedTuple):
@@ -50,9 +52,11 @@ def error_stack(error: BaseException) -> Stack:
 
 
 def is_logging(*, up_to: Callable[..., object]) -> bool:
-    """Return whether `logging` or `traceback` has called this code, other than by way of `up_to`."""
+    """Return whether this code runs for a log or a traceback, other than by way of `up_to`."""
     frames = takewhile(lambda frame: frame.f_code is not up_to.__code__, dict(walk_stack(sys._getframe())))
-    return any(frame.f_globals.get("__name__") in ("logging", "traceback") for frame in frames)
+    packages = [package_of(frame.f_globals.get("__name__")) for frame in frames]
+    reader = next((package for package in packages if package != "quorumlog"), "")
+    return reader in _REPORTERS or "logging" in packages or "traceback" in packages
 
 
 def definition_of(*functions: object) -> Location:

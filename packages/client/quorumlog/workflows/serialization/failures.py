@@ -77,7 +77,7 @@ class Encoder:
         if find_class(details["class"]) is not kind:
             details["bases"] = [*dict.fromkeys(_importable_bases(kind))]
         args = attributes.pop("args", (text,))
-        if not (len(args) == 1 and type(args[0]) is str and args[0] == text):
+        if not (len(args) == 1 and type(args[0]) is str and redact(args[0]) == text):
             attributes |= {f"args.{index}": item for index, item in enumerate(args)} or {"args": ()}
         errors = {name: value for name, value in attributes.items() if isinstance(value, BaseException)}
         others = {name: value for name, value in attributes.items() if name not in errors}
@@ -137,7 +137,7 @@ def _is_shown(value: Any, message: str) -> bool:
         return all(_is_shown(item, message) for item in (value.items() if type(value) is dict else value))
     if value is None or type(value) is bool:
         return True
-    is_scalar = isinstance(value, str | bytes | Number | UUID)
+    is_scalar = type(value) in (str, bytes) or isinstance(value, Number | UUID)  # a subclass may print a mask
     return is_scalar and (str(value) in message or repr(value) in message)
 
 
