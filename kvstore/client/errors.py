@@ -173,7 +173,7 @@ class PolicyUnmet(AppliedWithFault):
         self.ack = ack
 
     def _explain(self, reason: str) -> str:
-        return f"{reason}: the write is applied, but too few replicas are known to have it; do not retry it"
+        return f"{reason}; it is applied, but too few replicas are known to have it; do not retry it"
 
 
 class NothingWritten(Unavailable, _Executed):

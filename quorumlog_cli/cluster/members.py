@@ -9,7 +9,7 @@ from kvstore.client import Client, ClientError, OutcomeUnknown, Unavailable
 from kvstore.client.errors import LEARNER_NOT_READY_TEXT
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.console.exits import login_hint
+from quorumlog_cli.console.exits import login_hint, without_etcd_prefix
 
 REQUEST_S: Final = 5.0
 RETRY_INTERVAL_S: Final = 0.2
@@ -28,12 +28,13 @@ def request[T](cluster: Cluster, action: Callable[[Client], Awaitable[T]], error
         return asyncio.run(run_action())
     except OutcomeUnknown as error:
         raise ClusterError(
-            f"{error_prefix}, or the outcome is unknown: {error.message}; retry the command"
+            f"{error_prefix}, or the outcome is unknown: {without_etcd_prefix(error.message)}; "
+            "retry the command"
         ) from error
     except ClientError as error:
         if hint := login_hint(error):
-            raise ClusterError(f"refused: {error.message}{hint}") from error
-        raise ClusterError(f"{error_prefix}: {error.message}") from error
+            raise ClusterError(f"refused: {without_etcd_prefix(error.message)}{hint}") from error
+        raise ClusterError(f"{error_prefix}: {without_etcd_prefix(error.message)}") from error
 
 
 def find_member_id(cluster: Cluster, node: Node) -> int | None:

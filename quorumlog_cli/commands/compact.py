@@ -6,7 +6,7 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.console.arguments import add_command, count
-from quorumlog_cli.console.exits import Exit, complain, login_hint
+from quorumlog_cli.console.exits import Exit, complain, login_hint, without_etcd_prefix
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import with_client
 
@@ -84,7 +84,9 @@ async def run_defrag(args: argparse.Namespace, client: Client, output: Output) -
             await client.defragment(endpoint)
         except ClientError as error:
             failed.append(error)
-            complain("quorumlog defrag", f"{endpoint}: {error.message}{login_hint(error)}")
+            complain(
+                "quorumlog defrag", f"{endpoint}: {without_etcd_prefix(error.message)}{login_hint(error)}"
+            )
         else:
             if not output.is_json:
                 output.line(f"defragmented {endpoint}")

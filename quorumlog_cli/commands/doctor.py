@@ -12,7 +12,7 @@ from ngrpc.tls.credentials import channel_credentials
 from quorumlog_cli.commands.wal import inspect
 from quorumlog_cli.console.arguments import add_command, tls_files
 from quorumlog_cli.console.exits import Exit, UsageError, complain, without_etcd_prefix
-from quorumlog_cli.console.hints import pasteable
+from quorumlog_cli.console.hints import pasteable, pasteable_advice
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally, with_client
 from quorumlog_server.member_names import with_names
@@ -161,6 +161,6 @@ def _show(
             output.line("")
         what = f"{finding.where}: {finding.what}" if finding.where else finding.what
         output.line(pasteable(with_names(without_etcd_prefix(what), names)))
-        output.line(pasteable(f"    {finding.advice}"))
+        output.line(f"    {pasteable_advice(finding.advice)}")
         if finding.section:
             output.line(pasteable(f'    See "{finding.section.heading}" in {finding.section.command}.'))

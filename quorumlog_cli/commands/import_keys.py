@@ -18,7 +18,7 @@ from quorumlog_cli.console.arguments import (
     open_input,
     tls_files,
 )
-from quorumlog_cli.console.exits import Exit, UsageError, complain, login_hint
+from quorumlog_cli.console.exits import Exit, UsageError, complain, login_hint, without_etcd_prefix
 from quorumlog_cli.console.login import user_name
 from quorumlog_cli.console.output import Output, number_of_keys
 from quorumlog_cli.console.progress import Progress
@@ -198,11 +198,14 @@ def _report_failure(args: argparse.Namespace, importer: Importer, spool: Spool, 
         raise error
     location = f"{input_name(args.file)}: line {importer.line}"
     if not is_partial:
-        complain(_COMMAND, f"nothing was written: {location}: {error}{login_hint(error)}")
+        complain(
+            _COMMAND, f"nothing was written: {location}: {without_etcd_prefix(error)}{login_hint(error)}"
+        )
         return Exit.REFUSED
     complain(
         _COMMAND,
-        f"{_progress_text(importer, spool)}. The next write ({location}): {error}{login_hint(error)}",
+        f"{_progress_text(importer, spool)}. The next write ({location}): "
+        f"{without_etcd_prefix(error)}{login_hint(error)}",
     )
     return Exit.UNKNOWN
 

@@ -12,6 +12,7 @@ from kvstore.key_ranges import EVERY_KEY_FROM, RESERVED_PREFIX, prefix_range
 from quorumlog._text.printable import abbreviated
 from quorumlog_cli.console.arguments import ENDPOINTS_VARIABLE, TLS_OPTIONS, tls_files, to_bytes
 from quorumlog_cli.console.exits import complain
+from quorumlog_cli.console.hints import client_program
 from quorumlog_cli.console.login import wants_login
 from quorumlog_cli.console.output import number_of_keys
 from quorumlog_server.environment import plain_setting
@@ -83,7 +84,8 @@ def _undo_command(args: argparse.Namespace, revision: int) -> str:
     }
     flags = (f"--{name}={value}" for name, value in options.items() if value is not None)
     skip_option = ("--skip-changed",) if args.repair else ()
-    return shlex.join(("quorumlog", "undo", str(revision), *skip_option, *_prefix_options(args), *flags))
+    words = ("undo", str(revision), *skip_option, *_prefix_options(args), *flags)
+    return f"{client_program()} {shlex.join(words)}"
 
 
 def _environment_endpoints(args: argparse.Namespace) -> str | None:

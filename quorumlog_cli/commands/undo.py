@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.arguments import add_command, count, to_bytes
-from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.exits import Exit, UsageError, complain, without_etcd_prefix
 from quorumlog_cli.console.output import Output, kv_json, number_of_keys
 from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.console.runner import run
@@ -125,13 +125,20 @@ def run_undo(args: argparse.Namespace) -> Exit:
             return Exit.REFUSED
         except PermissionDenied as error:
             complain(
-                _COMMAND, f"{error}; select keys that you may write with --prefix, or log in with --user"
+                _COMMAND,
+                f"{without_etcd_prefix(error)}; select keys that you may write with --prefix, or log in "
+                "with --user",
             )
             return Exit.REFUSED
         except UndoIncomplete as error:
             option = " with --skip-changed" if isinstance(error.__cause__, UndoConflict) else ""
             is_compacted = error.code == "OUT_OF_RANGE"
-            complain(_COMMAND, str(error) if is_compacted else f"{error}; {_RETRY_HINT}{option}")
+            complain(
+                _COMMAND,
+                without_etcd_prefix(error)
+                if is_compacted
+                else f"{without_etcd_prefix(error)}; {_RETRY_HINT}{option}",
+            )
             return Exit.UNKNOWN
         except UndoPolicyUnmet as unmet:
             _print(args, output, unmet.result)

@@ -62,9 +62,9 @@ class UsageError(Exception):
     """An argument is invalid, or an input cannot be read. The message is one line for the user."""
 
 
-def without_etcd_prefix(text: str) -> str:
+def without_etcd_prefix(error: ClientError | str) -> str:
     """Return a server's error for people. Its prefix is for etcd's clients, which match on the text."""
-    return text.replace("etcdserver: ", "")
+    return str(error).replace("etcdserver: ", "")
 
 
 def complain(command: str, text: str) -> None:
@@ -74,7 +74,7 @@ def complain(command: str, text: str) -> None:
 
         text = redact(text)
     if sys.stderr is not None:
-        text = pasteable(without_etcd_prefix(text))
+        text = pasteable(text)
         try:
             print(printable(f"{command}: {text}"), file=sys.stderr, flush=True)
         except OSError:
@@ -85,7 +85,7 @@ def report_failure(command: str, error: ClientError) -> Exit:
     """Explain a failed request in one line, and return the exit status."""
     from kvstore.client import AppliedWithFault, OutcomeUnknown, PolicyUnmet, Unavailable
 
-    complain(command, f"{error}{login_hint(error) or _hint(error)}")
+    complain(command, f"{without_etcd_prefix(error)}{login_hint(error) or _hint(error)}")
     if isinstance(error, OutcomeUnknown):
         return Exit.UNKNOWN
     if isinstance(error, PolicyUnmet):

@@ -12,29 +12,38 @@ from quorumlog_cli.console.command_names import COMMAND_NAMES
 CLUSTER_PROGRAM: Final[ContextVar[str | None]] = ContextVar("cluster_program", default=None)
 """How the user has called `quorumlog cluster`, while its `ctl` runs. Hints then address the same cluster."""
 
-_HINT: Final = (
-    rf"(?:(?<=`)|(?<=: )|(?<=try '))quorumlog (?:(cluster )|(?=(?:--help|{'|'.join(COMMAND_NAMES)})\b))"
-)
-"""Where a message names a command: after a backtick, a colon, or "try"."""
+_COMMAND: Final = rf"quorumlog (?:(cluster) |(?=(?:--help|{'|'.join(COMMAND_NAMES)})\b))"
 
 
-def pasteable(text: str) -> str:
-    """Return a message of ours, with each `quorumlog COMMAND` in it as the user must type it."""
+def pasteable(message: str) -> str:
+    """Respell the commands that a message quotes. The rest stays, since it may be the user's own text."""
+    return re.sub(rf"(?:(?<=`)|(?<=\(try ')){_COMMAND}", _spell, message)
 
-    def spell(hint: re.Match[str]) -> str:
-        if cluster := CLUSTER_PROGRAM.get():
-            return f"{cluster} " if hint[1] else f"{cluster} ctl "
-        return f"{program()} {hint[1] or ''}"
 
-    return re.sub(_HINT, spell, text)
+def pasteable_advice(advice: str) -> str:
+    """Respell all commands in a text that is entirely ours."""
+    return re.sub(rf"(?<![^` ]){_COMMAND}", _spell, advice)
+
+
+def _spell(command: re.Match[str]) -> str:
+    if command[1]:
+        return f"{CLUSTER_PROGRAM.get() or f'{program()} cluster'} "
+    return f"{client_program()} "
+
+
+def client_program() -> str:
+    """Return the command that sends requests to the same cluster as the running command."""
+    return f"{cluster} ctl" if (cluster := CLUSTER_PROGRAM.get()) else program()
 
 
 def program() -> str:
-    """Return the command that runs `quorumlog` in the user's shell."""
-    if any(os.access(os.path.join(directory, "quorumlog"), os.X_OK) for directory in os.get_exec_path()):
-        return "quorumlog"
+    """Return the command that runs this installation of `quorumlog` in the user's shell."""
     script = os.path.join(os.path.dirname(sys.executable), "quorumlog")
-    return shell_path(script) if os.path.isfile(script) else f"{shell_path(sys.executable)} -m quorumlog"
+    candidates = (os.path.join(directory, "quorumlog") for directory in os.get_exec_path())
+    found = next((path for path in candidates if os.path.isfile(path)), None)
+    if os.path.isfile(script):
+        return "quorumlog" if found and os.path.samefile(found, script) else shell_path(script)
+    return "quorumlog" if found else f"{shell_path(sys.executable)} -m quorumlog"
 
 
 def shell_path(path: str | os.PathLike[str]) -> str:

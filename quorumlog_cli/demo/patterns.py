@@ -17,7 +17,8 @@ LESSONS: Final = {
     Fault(
         "cut", "stock", 2
     ): "Two-phase commit and XA keep a lock, which blocks other orders. TCC keeps only "
-    "a reservation. A saga and a message block nothing, but others see half an order until it is completed. "
+    "a reservation. All three cancel the order when stock does not answer in time. A saga and a message "
+    "retry instead, and block nothing, but others see half an order until it is completed. "
     "That is eventual consistency (BASE).",
     Fault("crash", "coordinator", 3): "Two-phase commit blocks until its only coordinator is back. XA is the "
     "same protocol, but here the coordinator is replicated, so another node finishes the order.",

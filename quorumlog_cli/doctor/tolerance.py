@@ -3,6 +3,7 @@ reported as problems, since every cluster has limits."""
 
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 
 from kvstore.client import AckStatus
@@ -68,10 +69,11 @@ def find_tolerance(state: ClusterState) -> Tolerance | None:
 
 def describe_tolerance(tolerance: Tolerance) -> str:
     """Summarize the fault tolerance in one line."""
+    describe = partial(_describe, are_some_down=bool(tolerance.down))
     line = f"with {', '.join(tolerance.down)} down, " if tolerance.down else ""
-    line += _describe(tolerance.majority, "the majority", "stop the cluster")
+    line += describe(tolerance.majority, "the majority", "stop the cluster")
     if tolerance.ack_policy is not None:
-        line += "; " + _describe(tolerance.ack_policy, "the ack policy", "leave the ack policy unmet")
+        line += "; " + describe(tolerance.ack_policy, "the ack policy", "leave the ack policy unmet")
     for label, names in tolerance.unlabelled.items():
         line += f"; the {label} of {', '.join(names)} is unknown"
     return line
@@ -98,12 +100,12 @@ def _evaluate(membership: Membership, tolerance: Callable[[Set[int]], int]) -> S
     return SurvivedLosses(tolerance(frozenset()), survived)
 
 
-def _describe(losses: SurvivedLosses, subject: str, consequence: str) -> str:
+def _describe(losses: SurvivedLosses, subject: str, consequence: str, *, are_some_down: bool) -> str:
     count = losses.members
     if count < 0:
         return f"{subject} already has too few members"
     survived = [f"any {count} member{'s' if count > 1 else ''}"] if count else []
-    fatal = [] if count else ["one more member"]
+    fatal = [] if count else ["one more member" if are_some_down else "one member"]
     for label, zones in losses.zones.items():
         if needed := [value for value, can_fail in zones.items() if not can_fail]:
             fatal.append(f"{label} {' or '.join(needed)}")

@@ -113,7 +113,7 @@ def test_the_doctor_examines_the_other_nodes(etcd: str, monkeypatch: pytest.Monk
     with refusing_endpoint() as dead:
         assert cli.main(["doctor", "--tolerance", "--endpoints", dead]) == 0
     out, _ = capfd.readouterr()
-    assert out == "all is well\nlosing one more member can stop the cluster\n"
+    assert out == "all is well\nlosing one member can stop the cluster\n"
 
 
 def test_only_a_listener_takes_a_port() -> None:

@@ -38,7 +38,7 @@ def line(zones: str, **options) -> str:
 @pytest.mark.parametrize(
     ("zones", "expected"),
     [
-        ("-", f"losing one more member {STOPS}"),
+        ("-", f"losing one member {STOPS}"),
         ("----", f"{SURVIVES} any 1 member"),
         ("aabbc", f"{SURVIVES} any 2 members or of any 1 zone"),
         ("aaabb", f"{SURVIVES} any 2 members or of zone b, but losing zone a {STOPS}"),
@@ -55,7 +55,7 @@ def test_the_majority(zones, expected) -> None:
         ("aabbc", {"rules": TWO_ZONES}, f"{POLICY_SURVIVES} any 2 members or of any 1 zone"),
         ("aaabb", {"rules": TWO_ZONES}, f"{POLICY_SURVIVES} any 1 member, but losing zone a or b {UNMET}"),
         ("aab", {"rules": TWO_ZONES, "down": [3]}, "the ack policy already has too few members"),
-        ("----", {"replicas": 2, "learners": [4]}, f"losing one more member {UNMET}"),
+        ("----", {"replicas": 2, "learners": [4]}, f"losing one member {UNMET}"),
         (
             "----",
             {"replicas": 2, "learners": [4], "counts_learners": True},

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.console.exits import complain
-from quorumlog_cli.console.hints import CLUSTER_PROGRAM, pasteable, shell_path
+from kvstore.client import Unavailable
+from quorumlog_cli.console.exits import report_failure
+from quorumlog_cli.console.hints import CLUSTER_PROGRAM, pasteable, pasteable_advice, shell_path
 from quorumlog_cli.main import build_parser
 
 
@@ -25,12 +26,16 @@ def scripts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_a_hint_names_the_program_as_the_shell_finds_it(
     scripts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hints = "`{0} doctor` says more. To undo it: {0} undo 7 (try '{0} --help'), `{0} cluster start`"
+    hints = "`{0} doctor` says more (try '{0} --help'), `{0} cluster start`"
     text = hints.format("quorumlog")
     assert pasteable(text) == hints.format(".venv/bin/quorumlog")
     with monkeypatch.context() as activated:
         activated.setenv("PATH", str(scripts))
         assert pasteable(text) == text
+    with monkeypatch.context() as shadowed:
+        (scripts.parent / "quorumlog").touch(mode=0o755)  # another installation
+        shadowed.setenv("PATH", str(scripts.parent))
+        assert pasteable_advice("Run: quorumlog ack show") == "Run: .venv/bin/quorumlog ack show"
     (scripts / "quorumlog").unlink()
     assert pasteable(text) == hints.format(".venv/bin/python -m quorumlog")
 
@@ -42,7 +47,9 @@ def test_a_hint_of_ctl_addresses_the_same_cluster() -> None:
 
 
 @pytest.mark.usefixtures("scripts")
-@pytest.mark.parametrize("text", ["warning: quorumlog has changed", "key 'quorumlog put'", "`quorumlog/tx/`"])
+@pytest.mark.parametrize(
+    "text", ["warning: quorumlog has changed", "no transaction x: quorumlog put", "`quorumlog/tx/`"]
+)
 def test_other_text_stays(text: str) -> None:
     assert pasteable(text) == text
 
@@ -54,8 +61,10 @@ def test_a_path_runs_from_the_current_directory(scripts: Path) -> None:
 
 @pytest.mark.usefixtures("scripts")
 def test_an_error_does_not_speak_of_etcd(capsys: pytest.CaptureFixture[str]) -> None:
-    complain("quorumlog put", "etcdserver: no leader; `quorumlog doctor` says more")
-    assert capsys.readouterr().err == "quorumlog put: no leader; `.venv/bin/quorumlog doctor` says more\n"
+    report_failure("quorumlog get", Unavailable("etcdserver: no leader", code="UNAVAILABLE"))
+    said = capsys.readouterr().err
+    assert said.startswith("quorumlog get: unavailable: no leader")
+    assert said.endswith("; `.venv/bin/quorumlog doctor` says more\n")
 
 
 def test_a_commands_own_options_come_first(capsys: pytest.CaptureFixture[str]) -> None:

@@ -8,6 +8,7 @@ from typing import Final
 from quorumlog._text.printable import printable
 from quorumlog_cli.commands.tx.options import STATES
 from quorumlog_cli.console.format import columns, duration, parse_time, short, until
+from quorumlog_cli.console.hints import client_program
 from quorumlog_cli.tx.client import Json
 
 _WORKERS_HEADER: Final = ("SERVICE", "WORKER", "HOST", "RUNNING", "FUNCTIONS")
@@ -22,7 +23,7 @@ def cause_lines(causes: Sequence[Json], now: datetime, *, is_table: bool) -> Ite
         yield f"{printable(cause['summary'])}, for {lasted}"
         if is_table:
             yield f"  such as {short(cause['example'])}: {short(cause['reason'])}"
-            yield f"  quorumlog tx list --cause {printable(shlex.quote(cause['cause']))}"
+            yield f"  {client_program()} tx list --cause {printable(shlex.quote(cause['cause']))}"
     if is_table and not causes:
         yield "Nothing needs attention."
 
