@@ -109,8 +109,8 @@ def check(transaction: Transaction, key: CallKey, how: str, now: int) -> None:
 
 def note(transaction: Transaction, key: CallKey, clash: Clash) -> None:
     """Record that a call was done by hand, although it cannot be marked as done any more."""
-    if (call := transaction.calls.get(key)) and call.clash is not Clash.DUPLICATE:
-        call.clash = clash
+    if (call := transaction.calls.get(key)) and not call.clash:
+        call.clash = clash  # a long timeline loses entries
     if transaction.status in (Status.ABORTING, Status.FAILED) and clash is Clash.TOO_LATE:
         transaction.effects = Effects.UNEXPECTED  # so that nobody repeats it under a new id
 

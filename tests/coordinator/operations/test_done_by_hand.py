@@ -141,13 +141,13 @@ async def test_after_the_end_the_history_gets_the_clash_once(second, clash, fail
 @virtually
 async def test_a_second_operator_hears_that_it_was_done(by: str, reason: str) -> None:
     async with World() as world:
-        await begin(world, DOWN)
+        await begin(world, Result.TIMEOUT)
         await by_hand(world)
         with pytest.raises(Clashed, match="01/action was already done by hand"):
             await by_hand(world, by=by, reason=reason)
         await by_hand(world)
         assert (await notes(world))[1:] == [f"done 01/action: already done by hand by {by}: {reason}"]
-        assert await warnings(world) == [Clash.SECOND_OPERATOR.describe(PAY)]
+        assert await warnings(world) == [Clash.POSSIBLE.describe(PAY), Clash.SECOND_OPERATOR.describe(PAY)]
 
 
 @pytest.mark.parametrize("undo", [DOWN, Result.TIMEOUT])
