@@ -18,6 +18,7 @@ class Clash(StrEnum):
     POSSIBLE = "possible duplicate"
     SECOND_OPERATOR = "already done by hand"
     TOO_LATE = "too late"
+    TOO_EARLY = "too early"
 
     def describe(self, call: object) -> str:
         return _SENTENCES[self].format(call)
@@ -41,6 +42,10 @@ _SENTENCES: Final = {
         " service's data"
     ),
     Clash.SECOND_OPERATOR: "{} was already done by hand. If its work was done twice, undo the duplicate",
+    Clash.TOO_EARLY: (
+        "{} is not known to have begun, so it is not marked as done. If it runs, the work done by hand is a"
+        " duplicate"
+    ),
     Clash.TOO_LATE: (
         "{} was given up before it was done by hand. That work may be a duplicate, and a rollback may not"
         " undo it. Check the service's data"

@@ -19,7 +19,16 @@ from coordinator.participants.target import address_of
 from coordinator.reasons import Reason
 from coordinator.runtime import State
 from coordinator.storage.workflows import RunState
-from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, Transaction
+from coordinator.transaction import (
+    ROLLBACK_OPS,
+    Attempt,
+    Call,
+    CallKey,
+    CallStatus,
+    Result,
+    Status,
+    Transaction,
+)
 from coordinator.workflows.responses import Location
 from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, SENT_AGAIN
@@ -35,9 +44,6 @@ _ROLLBACK_SUMMARIES: Final = {
     "xa": "every database has rolled back",
     "msg": "its initiator aborted it, and nothing was sent",
 }
-
-COMPENSATIONS: Final = ("compensate", "cancel", "rollback")
-"""The rollback operations. All other operations are forward operations."""
 
 SKIPPED: Final = "skipped"
 DONE_BY_HAND: Final = "done by hand"
@@ -143,8 +149,10 @@ def committed(transaction: Transaction, steps: Sequence[Step] = ()) -> str | Non
     if transaction.may_be_committed:
         names = [*_suspects(transaction, steps)]
         which = f", such as {_listed(names)}" if names else ""
-        if steps and not names and transaction.model == "workflow" and transaction.status.is_final:
-            which = " that its history does not show"
+        undone = {step.key.branch_id for step in steps if step.is_rollback and step.call.has_run}
+        is_clean = all(step.key.branch_id in undone for step in steps)
+        if steps and is_clean and transaction.model == "workflow":
+            which = ", although the steps in its history are undone"
         return f"some work may be committed{which}: do not repeat it under a new id"
     return "nothing: it is safe to repeat the work under a new id"
 
@@ -154,7 +162,10 @@ def warnings(
 ) -> list[str]:
     """Describe the work done by hand that is, or may be, a duplicate."""
     clashes = [(str(key), call.clash) for key, call in transaction.calls.items() if call.clash]
-    noted = (Clash.from_note(entry.op) for entry in timeline if not entry.branch_id)
+    noted: dict[tuple[str, Clash] | None, None] = {}
+    for entry in (entry for entry in timeline if not entry.branch_id):
+        noted[Clash.from_note(entry.op)] = None
+        noted.pop((entry.op.removeprefix("done "), Clash.TOO_EARLY), None)  # it was marked when it was due
     return [
         clash.describe(call) for call, clash in dict.fromkeys([*clashes, *of_steps, *filter(None, noted)])
     ]
@@ -405,7 +416,7 @@ class Step(NamedTuple):
 
     @property
     def is_rollback(self) -> bool:
-        return self.key.op in COMPENSATIONS
+        return self.key.op in ROLLBACK_OPS
 
 
 def all_steps(transaction: Transaction, timeline: Sequence[Attempt], due: Collection[CallKey]) -> list[Step]:
@@ -415,8 +426,8 @@ def all_steps(transaction: Transaction, timeline: Sequence[Attempt], due: Collec
     keys = [CallKey(branch.branch_id, op) for branch in transaction.branches for op in branch.urls]
     ordered = [
         *(key for key in CHECK_BACKS if key in transaction.calls or key in due),
-        *(key for key in keys if key.op not in COMPENSATIONS),
-        *(key for key in reversed(keys) if key.op in COMPENSATIONS),
+        *(key for key in keys if key.op not in ROLLBACK_OPS),
+        *(key for key in reversed(keys) if key.op in ROLLBACK_OPS),
     ]
     return [
         Step(
@@ -443,7 +454,7 @@ def _step_state(transaction: Transaction, key: CallKey, repairs: set[str]) -> st
     if not call.attempts:
         return "never called" if transaction.status.is_final else "not called yet"
     result = call.last_result or "no answer"
-    is_abandoned = transaction.status is Status.ABORTING and key.op not in COMPENSATIONS
+    is_abandoned = transaction.status is Status.ABORTING and key.op not in ROLLBACK_OPS
     if call.status is CallStatus.FAILED or transaction.status.is_final or is_abandoned:
         return f"given up: {result}"
     return f"{result}, {call.failures} in a row" if call.failures else str(result)
@@ -461,7 +472,7 @@ def _completed_state(transaction: Transaction, key: CallKey) -> str:
         return SKIPPED if undo.ended_unix_ms == call.ended_unix_ms and not undo.has_run else DONE_BY_HAND
     if call.last_result is Result.REFUSED:  # a barrier detected id reuse
         return "refused"
-    return SKIPPED if key.op in COMPENSATIONS else SKIPPED_OR_DONE
+    return SKIPPED if key.op in ROLLBACK_OPS else SKIPPED_OR_DONE
 
 
 def relevant_steps(transaction: Transaction, steps: Sequence[Step]) -> list[Step]:

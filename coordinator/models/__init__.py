@@ -8,8 +8,9 @@ come next. The executor makes these calls, records their outcomes in the transac
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
+from coordinator.clashes import Clash
 from coordinator.models import message, saga, two_phase, workflow
-from coordinator.transaction import CallKey, Effects, Transaction
+from coordinator.transaction import ROLLBACK_OPS, CallKey, Effects, Transaction
 from quorumlog._protocol.refusals import Refusal
 
 
@@ -57,4 +58,9 @@ def effects_of(failed: Transaction) -> Effects:
     """Return the effects that remain under a failed transaction's id."""
     if failed.is_stopped or Refusal.parse(failed.rollback_reason).work_may_stand:
         return Effects.UNEXPECTED
-    return failed.effects or MODELS[failed.model].effects(failed)
+    # Work that was done by hand too may have been done twice, and was compensated once.
+    clashes = {call.clash for key, call in failed.calls.items() if call.clash and key.op not in ROLLBACK_OPS}
+    if Clash.DUPLICATE in clashes:
+        return Effects.UNEXPECTED
+    effects = failed.effects or MODELS[failed.model].effects(failed)
+    return Effects.POSSIBLE if clashes and effects is Effects.NONE else effects

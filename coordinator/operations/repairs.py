@@ -16,11 +16,19 @@ from coordinator.errors import BadRequest, Clashed, Conflict, NotFound, check_qu
 from coordinator.execution.outcomes import clear_conflict
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
-from coordinator.transaction import Call, CallKey, CallStatus, Effects, Operator, Result, Status, Transaction
+from coordinator.transaction import (
+    ROLLBACK_OPS,
+    Call,
+    CallKey,
+    CallStatus,
+    Effects,
+    Operator,
+    Result,
+    Status,
+    Transaction,
+)
 from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.missing_records import Question
-
-_ROLLBACK_OPS: Final = ("compensate", "cancel", "rollback")
 
 
 def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
@@ -39,7 +47,7 @@ def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
     call.repair = "done"
     if _is_work(transaction, key):
         call.update_clash()
-    if key.op in _ROLLBACK_OPS:
+    if key.op in ROLLBACK_OPS:
         call.last_result = Result.DONE  # unlike a skipped call, it has run
 
 
@@ -91,7 +99,7 @@ def check(transaction: Transaction, key: CallKey, how: str, now: int) -> None:
     """Raise NotFound or Conflict unless a call accepts this repair."""
     call = transaction.call(key)
     if how == "done" and key.op != CHECK_BACK.op:
-        if key in repairable(transaction, now) or _awaits_compensation(transaction, key):
+        if key in repairable(transaction, now) or _may_mark_unawaited(transaction, key):
             return
         if clash := _clash(transaction, key):
             raise Clashed(key, clash)
@@ -109,10 +117,10 @@ def check(transaction: Transaction, key: CallKey, how: str, now: int) -> None:
 
 def note(transaction: Transaction, key: CallKey, clash: Clash) -> None:
     """Record that a call was done by hand, although it cannot be marked as done any more."""
-    if (call := transaction.calls.get(key)) and not call.clash:
+    if (call := transaction.calls.get(key)) and not call.clash and clash is not Clash.TOO_EARLY:
         call.clash = clash  # a long timeline loses entries
-    if transaction.status in (Status.ABORTING, Status.FAILED) and clash is Clash.TOO_LATE:
-        transaction.effects = Effects.UNEXPECTED  # so that nobody repeats it under a new id
+    if transaction.status is not Status.SUCCEED and key.op not in ROLLBACK_OPS:
+        transaction.effects = Effects.UNEXPECTED  # so that nobody repeats it under a new id after a rollback
 
 
 def _is_work(transaction: Transaction, key: CallKey) -> bool:
@@ -120,17 +128,30 @@ def _is_work(transaction: Transaction, key: CallKey) -> bool:
     return branch is not None and key.op in branch.urls and not branch.is_check
 
 
-def _awaits_compensation(transaction: Transaction, key: CallKey) -> bool:
-    """Return whether a rollback has given up an action whose compensation can still learn that it is done."""
-    action, undo = transaction.call(key), transaction.call(CallKey(key.branch_id, "compensate"))
-    is_given_up = transaction.status is Status.ABORTING and key.op == "action" and action.was_made
-    return is_given_up and not (
-        action.status is CallStatus.SUCCEED or undo.status is CallStatus.SUCCEED or undo.may_have_run
-    )
+def _may_mark_unawaited(transaction: Transaction, key: CallKey) -> bool:
+    """Return whether a step of a saga or message can be marked as done, although it is not awaited now."""
+    branch = transaction.branch(key.branch_id)
+    if (
+        branch is None
+        or not branch.urls.get(key.op)
+        or transaction.status.is_final
+        or transaction.is_done(key)
+    ):
+        return False
+    action, undo = (transaction.call(CallKey(key.branch_id, op)) for op in ("action", "compensate"))
+    is_aborting = transaction.status is Status.ABORTING
+    if key.op == "compensate":  # its action must not take effect afterwards
+        return action.status is CallStatus.SUCCEED or (
+            is_aborting and action.was_made and not action.is_running
+        )
+    if is_aborting:  # its compensation must learn that the action is done
+        is_undone = undo.status is CallStatus.SUCCEED or undo.may_have_run
+        return key.op == "action" and action.was_made and not is_undone
+    return key.op == "action" and transaction.status is Status.SUBMITTED
 
 
 def _clash(transaction: Transaction, key: CallKey) -> Clash | None:
-    """Return the clash of work by hand with a call that is not awaited; None if that call was never due."""
+    """Return the clash of work by hand with a call that is not awaited; None if that call is never due."""
     call, branch = transaction.call(key), transaction.branch(key.branch_id)
     if transaction.status.is_final and not transaction.branches:  # its records have been removed
         return Clash.POSSIBLE
@@ -140,9 +161,14 @@ def _clash(transaction: Transaction, key: CallKey) -> Clash | None:
         return Clash.SECOND_OPERATOR
     if call.status is CallStatus.SUCCEED and call.has_run:
         return Clash.DUPLICATE
-    is_given_up = transaction.status in (Status.ABORTING, Status.FAILED) and key.op not in _ROLLBACK_OPS
+    is_given_up = transaction.status in (Status.ABORTING, Status.FAILED) and key.op not in ROLLBACK_OPS
     has_ended = call.ended_unix_ms or call.status is CallStatus.FAILED
-    return Clash.TOO_LATE if is_given_up or has_ended or transaction.is_stopped else None
+    if is_given_up or has_ended or transaction.is_stopped:
+        return Clash.TOO_LATE
+    is_open = transaction.status is Status.PREPARED or (
+        transaction.model == "saga" and not transaction.status.is_final
+    )
+    return Clash.TOO_EARLY if is_open else None
 
 
 def _finish(transaction: Transaction, key: CallKey, unix_ms: int) -> Call:

@@ -1,5 +1,6 @@
 """Finds the step of a workflow that an operator has done by hand, and decides whether it can be completed."""
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -16,6 +17,7 @@ from quorumlog._protocol.state import Run
 
 LISTED_STEPS_MAX: Final = 20
 _TYPES_OF_WORK: Final = ("step", "transaction", "post", "undo")
+_STEP_ID: Final = re.compile(r"[0-9]{2,}(\.[0-9]+)*")
 
 
 def failing_steps(run: Run, journal: Sequence[Entry], history: History) -> list[Entry]:
@@ -57,6 +59,7 @@ class Completion(NamedTuple):
         requests = (each for each in reversed(self.journal) if each.kind == "complete")
         earlier = next((each for each in requests if (each.id, each.type) == key), None)
         if earlier is None and is_open:
+            self._check_ambiguous_repeat(step)
             return step, True
         if earlier is None:
             is_done = any(each.key == key and each.state is State.DONE for each in self.history.steps)
@@ -69,6 +72,23 @@ class Completion(NamedTuple):
         if is_own:
             raise Conflict("it has ended with the result that you gave before")
         raise Clashed(key, Clash.SECOND_OPERATOR, redact(step.name))
+
+    def _check_ambiguous_repeat(self, step: Entry) -> None:
+        """Raise Conflict if a request by name may repeat the one that has completed an earlier step."""
+        if step.id == self.wanted.branch_id or self.operator.if_stage or self.operator.is_dry_run:
+            return
+        for each in self.journal:
+            is_same = (each.kind, each.type, each.name, each.data) == (
+                "complete",
+                step.type,
+                redact(step.name),
+                self.result,
+            )
+            if is_same and self.operator.has_done(f"done {each.id}/{each.type}", self.timeline):
+                raise Conflict(
+                    f"you have already completed step {each.id} with this name, result and reason. If you"
+                    f" have done step {step.id} too, give its id"
+                )
 
     def _find(self) -> tuple[Entry, bool]:
         """Return the step that is meant, and whether the workflow still waits for it."""
@@ -102,6 +122,11 @@ class Completion(NamedTuple):
                 self.operator.is_dry_run or self.operator.has_done(f"done {step.key}", self.timeline)
             ):
                 return _entry(step), True
+        if run and not by_id and _STEP_ID.fullmatch(wanted) and not self.operator.is_dry_run:
+            # It is a later step, or one that is recorded only once its first attempt has ended.
+            raise Clashed(
+                self.wanted, Clash.TOO_LATE if run.is_aborting and op == "action" else Clash.TOO_EARLY
+            )
         listed = ", ".join(
             f"{step.id}/{step.type} ({redact(step.name)})" for step in failing[:LISTED_STEPS_MAX]
         )

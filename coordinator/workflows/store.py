@@ -296,7 +296,7 @@ class WorkflowStore:
         self, workflow: Workflow, decision: Decision, transaction: Transaction
     ) -> list[Attempt]:
         """Return entries for the timeline with the clashes of steps that were done by hand, if the decision
-        drops the journal that shows them. After a rollback, work that came too late remains."""
+        drops the journal that shows them. Such work may remain after a rollback."""
         is_dropped = decision.is_rewound or decision.run.generation != workflow.run.generation
         if not (is_dropped or decision.status is Status.FAILED):
             return []
@@ -308,8 +308,11 @@ class WorkflowStore:
             failures=await failures.read(self._deps.kv, workflow.gid),
         )
         steps = build_history(found, {}, 0, has_ended=True).steps
-        if not is_dropped and any(step.clash is Clash.TOO_LATE for step in steps):
+        clashes = {step.clash for step in steps if step.clash and step.key.op == "action"}
+        if clashes - {Clash.POSSIBLE}:
             transaction.effects = Effects.UNEXPECTED
+        elif clashes and transaction.effects is Effects.NONE:
+            transaction.effects = Effects.POSSIBLE
         notes = [step.clash.note(step.key) for step in steps if step.clash and is_dropped]
         return [
             Operator("the coordinator").record(note, transaction, self._deps.node)

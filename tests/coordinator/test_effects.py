@@ -96,7 +96,8 @@ async def test_a_call_that_an_operator_has_ended(call: str, how: str, expected: 
         await asyncio.sleep(1)
         assert (await world.client.get("g")).may_be_committed, "the rollback has not ended"
         await world.client.repair("g", CallKey(*call.split("/")), how, "ada", "by hand")
-        assert await may_be_committed(world) is expected
+        # The action that has timed out may have done the work a second time.
+        assert await may_be_committed(world) is (expected or call == "01/action")
 
 
 @pytest.mark.parametrize(("cancel", "expected"), [("http://a.example/cancel", False), ("", True)])

@@ -75,7 +75,7 @@ async def test_without_a_record_only_a_step_done_by_hand_is_compensated_unasked(
     assert town.bank.balance() == START + 2
     [question] = (await town.coordinator.get("g")).questions()
     await town.coordinator.answer("g", question, "run", Operator("ada"))
-    assert not (await town.coordinator.wait("g", 60)).may_be_committed
+    assert (await town.coordinator.wait("g", 60)).effects == "possible"  # 02 may be a duplicate
     assert town.bank.balance() == START + 1 + 2
 
 

@@ -1,6 +1,7 @@
 """Work that an operator has done by hand is done once, or the history names the duplicate."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from urllib.parse import quote
 
@@ -220,3 +221,39 @@ async def test_an_answer_says_whether_this_action_did_it(action: str) -> None:
             return (await Api(world).ok("unbound operate", url))["was_needless"]
 
         assert [await was_needless(each) for each in ("mine", "mine", "yours")] == [False, False, True]
+
+
+@pytest.mark.parametrize("is_first_attempt", [False, True])
+@virtually
+async def test_later_calls_are_marked_before_they_are_due(is_first_attempt: bool) -> None:
+    async with World() as world:
+        refuse_connections(world)
+        world.participants.takes_s = 0.5 if is_first_attempt else 0.01  # then 02 has a write-ahead intent
+        world.participants.answers |= {"01/action": [DOWN, Result.DONE][is_first_attempt:]}
+        world.participants.answers["04/action"] = [Result.REFUSED]
+        await world.client.submit(saga(steps=4))
+        await asyncio.sleep(0.2)
+        with pytest.raises(Clashed, match="If it runs"):
+            await by_hand(world, CallKey("02", "compensate"))
+        for op in "action", "compensate":
+            await by_hand(world, CallKey("02", op))
+        found = await world.finished("g")
+        assert [*world.participants.count("g")] == [
+            *(f"{step}/action" for step in ("01", "03", "04")),
+            *(f"{step}/compensate" for step in ("04", "03", "01")),
+        ]
+        assert (found.may_be_committed, await warnings(world)) == (False, [])
+
+
+@pytest.mark.parametrize("at_s", [10, 13], ids=["in flight", "after its success"])
+@virtually
+async def test_a_duplicate_remains_after_a_rollback(at_s: int) -> None:
+    async with World() as world:
+        world.participants.answers["02/action"] = [Result.ONGOING, Result.REFUSED]
+        await begin(world, DOWN, Result.DONE)
+        await asyncio.sleep(at_s)
+        with suppress(Clashed):
+            await by_hand(world)
+        found = await world.finished("g")
+        assert (found.status, found.may_be_committed) == (Status.FAILED, True)
+        assert await warnings(world) == [Clash.DUPLICATE.describe(PAY)]

@@ -114,7 +114,7 @@ async def test_a_deploy_gets_a_workflow_past_a_message_of_the_wrong_type(world: 
         ("send?event=a&message_id=1", "", "400 an event has no"),
         ("send?event=a", "yes", "400 the body is not JSON"),
         ("send?event=a&dryrun=true", "", "400 there is no parameter"),
-        ("done?step=09", "", "404 workflow 1 cannot complete 09/action: none of its steps is failing"),
+        ("done?step=wirte", "", "404 workflow 1 cannot complete wirte/action: none of its steps is failing"),
         ("done?step=01/compensate", "1", "400 a compensation has no result"),
         ("done?step=01/action&dry_run=true", "", "409 01/action (write) has meanwhile"),
         ("done?step=03/action", "", "404 workflow 1 cannot complete 03/action"),

@@ -175,3 +175,38 @@ async def test_work_that_a_refusal_has_overtaken_remains_after_the_rollback(
         with pytest.raises(RolledBack):
             await flow.result("1")
     assert (await warnings(world), (await shown(world))["may_be_committed"]) == (says(Clash.TOO_LATE), True)
+
+
+@pytest.mark.parametrize("has_undo", [True, False])
+@virtually
+async def test_a_first_attempt_that_succeeds_remains_after_a_rollback(world: World, has_undo: bool) -> None:
+    service = Service(is_up=True)
+
+    async def order(run: Run) -> None:
+        await run.step(service.pay, undo=service.refund if has_undo else None)
+        raise Refused("no")
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await until(lambda: service.calls)
+        assert (await refusal(world, DONE, '"by hand"')).startswith("200" if has_undo else "409")
+        with pytest.raises(RolledBack) as raised:
+            await flow.result("1")
+    assert raised.value.may_be_committed
+    assert await warnings(world) == says(Clash.DUPLICATE if has_undo else Clash.TOO_EARLY)
+
+
+@virtually
+async def test_a_repeated_request_by_name_does_not_complete_the_next_step(world: World) -> None:
+    service = Service()
+
+    async def order(run: Run) -> list[str]:
+        return [await run.step(service.pay) for _ in range(2)]
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        for expected in "200", "409":
+            await asyncio.sleep(2)
+            assert (await refusal(world, "done?step=pay", '"first"')).startswith(expected)
+        await act(world, "done?step=02", '"second"')
+        assert await flow.result("1") == ["first", "second"]
