@@ -1,5 +1,6 @@
 """Requests, records and states that several tests use."""
 
+from coordinator.clashes import Clash
 from coordinator.cluster import AckPolicy, Cluster, Fault, Member
 from coordinator.participants.protocol import Request
 from coordinator.storage.workflows import Schedule
@@ -56,6 +57,9 @@ FULL = Transaction(
             repair="done",
             question="01-5f3a9c2e",
             answer="skip",
+            harmless=1,
+            repaired_by="5f3a9c2e0b1d",
+            clash=Clash.PENDING,
         )
     },
     query_prepared="http://b/",

@@ -16,6 +16,7 @@ from coordinator.api.answers import answer
 from coordinator.api.app import api_routes
 from coordinator.api.messages import Request
 from coordinator.api.searches import FILTERS
+from coordinator.reasons import Reason
 from coordinator.transaction import Attempt, Result
 from coordinator.workflows.responses import Location
 from tests.coordinator.samples import DEGRADED, FULL, SAGA
@@ -23,7 +24,7 @@ from tests.support.coordinator.idle import FAILING, idle_coordinator, submitted
 from tests.support.coordinator.openapi import API, OTHER_NAMES, mismatches_of_response, resolved
 from tests.support.coordinator.serving import SETTINGS
 
-ONLY_AFTER_ACTIONS = {"ack", "effects", "is_retried"}
+ONLY_AFTER_ACTIONS = {"ack", "effects", "is_retried", "was_needless"}
 OPERATIONS = [operation for methods in API["paths"].values() for operation in methods.values()]
 
 
@@ -43,6 +44,7 @@ async def test_it_has_every_field() -> None:
     async with idle_coordinator() as coordinator:
         coordinator.waits_for = lambda _: FAILING
         coordinator.location = lambda _: Location("shop", "p1")
+        coordinator.reason = lambda _: Reason("01/action, pay: 6 failures in a row, the last one: OSError")
         details = views.details(FULL, [attempt], coordinator, with_payloads=True)
         details |= views.shown_payloads(submitted(SAGA), is_hidden=False)
         explanation = details["explanation"]

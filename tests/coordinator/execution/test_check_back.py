@@ -106,7 +106,8 @@ async def test_a_check_back_elsewhere_that_fails_holds_up_nobody_else() -> None:
         for number in range(4):
             await world.client.submit(asking(saga(f"g{number}", steps=1), elsewhere))
         await asyncio.sleep(100)
-        assert [each.address for each in world.client.state().participants if each.failures] == []
+        failing = [(each.address, each.failures, each.is_open) for each in world.client.state().participants]
+        assert failing == [("http://a.example:80", 4, True)]  # only the timeouts of its own calls count
 
 
 @virtually
