@@ -62,14 +62,16 @@ def add_arguments(subparsers: Any) -> None:
 
 @with_client(is_write=False, default_output="table")
 async def run_status(args: argparse.Namespace, client: Client, output: Output) -> Exit:
-    from kvstore.client import ClientError
+    from kvstore.client import ClientError, MemberStatus
     from quorumlog_cli.member_status import list_members, query_endpoints, query_members
 
     answers, members = await query_members(client) if args.cluster else (await query_endpoints(client), ())
     if output.is_json:
         output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
     elif output.is_table:
-        if not args.cluster:
+        # A learner lists no members, and the client would retry until its timeout.
+        has_voter = any(isinstance(a, MemberStatus) and not a.is_learner for a in answers.values())
+        if has_voter and not args.cluster:
             with suppress(ClientError):  # the table is of use without names, too
                 members = await list_members(client, answers)
         _status_table(output, answers, members)

@@ -24,6 +24,10 @@ def test_a_member_has_its_name_everywhere(script: Script) -> None:
     assert re.fullmatch(f"leadership moved from n1 {ID} to n3 {ID}\n", script.ok("ctl", "move-leader", "n3"))
     assert re.search(f"the leader is n3 {ID}\n", script.ok("logs", "2"))
 
+    script.ok("add", "--learner")  # it refuses to list the members, however long the client may wait
+    assert status(f"--endpoints=127.0.0.1:{script.port + 30}", "--timeout=1h")[:2] == (0, ["-"])
+    script.ok("remove", "4")
+
     script.ok("kill", "2")
     first = f"--endpoints=127.0.0.1:{script.port},localhost:{script.port}"
     code, names, said = status(first)
