@@ -53,15 +53,11 @@ async function request(action, route, body) {
   return result.answer;
 }
 
-/** Ask what has become of each put whose outcome is unknown, until the logs tell. It then returns to the top. */
+/** Ask what has become of each put whose outcome is unknown, until the logs tell. */
 async function followFates() {
-  for (const result of results.filter(isOpen)) {
-    const { answer } = result;
+  for (const { answer } of results.filter(isOpen)) {
     ({ fate: answer.fate } = await call("fate", { index: answer.trace.index, term: answer.trace.term }).catch(() => ({})));
-    if (!answer.fate) continue;
-    results = [result, ...results.filter((each) => each !== result)];
-    showResults();
-    $("results").scrollTop = 0;
+    if (answer.fate) showResults();
   }
   setTimeout(followFates, FATE_INTERVAL_MS);
 }
