@@ -50,6 +50,7 @@ LIMITS = [
     [limits.AWAITED_MAX],
     [OUTCOMES_MAX, OUTCOMES_BYTES_MAX],
     [machine.EVENTS_MAX, machine.EVENT_BYTES_MAX, machine.ALL_EVENTS_BYTES_MAX],
+    [limits.SHAPE_BYTES_MAX, 1_000],
     [limits.EVENT_NAME_CHARACTERS_MAX],
     [requests.MESSAGE_IDS_MAX],
     [limits.LOCK_KEYS_MAX],
