@@ -171,7 +171,7 @@ class _Reader:
         """The timers that have fired, each with its position and its time."""
         self._waits: defaultdict[tuple[str, str], dict[str, str]] = defaultdict(dict)
         """The open waits for events and messages, by type and name. Each maps wait ids to timer ids."""
-        self._wait_by_timer: dict[str, tuple[str, str]] = {}
+        self._wait_by_timer: dict[str, tuple[tuple[str, str], str]] = {}
         self._inbox: defaultdict[tuple[str, str], list[tuple[int, int, Entry]]] = defaultdict(list)
         """By type and name: a heap of events or messages, each with its number and its position."""
         self._delivered: set[tuple[str, str]] = set()
@@ -202,15 +202,15 @@ class _Reader:
             case "wait":
                 timer, awaited = entry.timer, (entry.type, entry.name)
                 self._begin(entry, State.WAITING).until = self._timeouts.get(timer, 0)
-                self._waits[awaited][entry.id], self._wait_by_timer[timer] = timer, awaited
-                self._end_waits(awaited)
+                self._waits[awaited][entry.id], self._wait_by_timer[timer] = timer, (awaited, entry.id)
+                self._end_wait(awaited, entry.id)
             case "event" | "message":
                 self._deliver(entry)
             case "fired" | "granted":
                 self._end(entry.id, State.DONE, entry.at, entry.data or None)
                 self._fired.setdefault(entry.id, (self._position, entry.at))
                 if entry.id in self._wait_by_timer:
-                    self._end_waits(self._wait_by_timer[entry.id])
+                    self._end_wait(*self._wait_by_timer[entry.id])
             case "child":
                 self.children[entry.name] = None
                 self._child_by_step[entry.id] = entry.name
@@ -353,20 +353,22 @@ class _Reader:
         if identity not in self._delivered:
             self._delivered.add(identity)
             heappush(self._inbox[awaited], (0 if is_event else int(entry.id), self._position, entry))
-            self._end_waits(awaited)
+            for step_id in [*islice(self._waits[awaited], None if is_event else 1)]:
+                self._end_wait(awaited, step_id)
 
-    def _end_waits(self, awaited: tuple[str, str]) -> None:
-        """End each wait with its event or message, or with its timer: whichever is first in the journal."""
-        queue = self._inbox[awaited]
-        for step_id, timer in [*self._waits[awaited].items()]:
-            fired = self._fired.get(timer)
-            if queue and (fired is None or queue[0][1] < fired[0]):
-                *_, entry = queue[0] if awaited[0] == "event" else heappop(queue)
-                if entry.kind == "event":
-                    self._received_events.add(entry.name)
-                self._end(step_id, State.DONE, entry.at or 1, entry.data or "null")
-            elif fired is not None:
-                self._end(step_id, State.TIMED_OUT, fired[1])
+    def _end_wait(self, awaited: tuple[str, str], step_id: str) -> None:
+        """End an open wait with its event or message, or with its timer: whichever is first in the
+        journal."""
+        if (timer := self._waits[awaited].get(step_id)) is None:
+            return
+        queue, fired = self._inbox[awaited], self._fired.get(timer)
+        if queue and (fired is None or queue[0][1] < fired[0]):
+            *_, entry = queue[0] if awaited[0] == "event" else heappop(queue)
+            if entry.kind == "event":
+                self._received_events.add(entry.name)
+            self._end(step_id, State.DONE, entry.at or 1, entry.data or "null")
+        elif fired is not None:
+            self._end(step_id, State.TIMED_OUT, fired[1])
 
 
 def _enclosing_branches(step_id: str) -> Iterator[re.Match[str]]:
