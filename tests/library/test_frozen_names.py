@@ -79,4 +79,4 @@ def test_the_masking_takes_no_attribute_from_a_stored_error() -> None:
     error = ValueError("declined")
     vars(error).update(iban="DE1", detail="iban=DE1", api_key="a")
     details = json.loads(failure_fields(error)["details"])
-    assert ([*details["values"]], details["lost"]) == (["iban", "detail"], ["api_key"])
+    assert ([*details["values"]], [*details["lost"]]) == (["iban", "detail"], ["api_key"])

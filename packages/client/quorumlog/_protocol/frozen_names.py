@@ -1,4 +1,4 @@
-"""The frozen list of credential names, by which stored hashes leave values out.
+"""The frozen list of credential names, by which stored hashes and stored errors leave values out.
 
 Barrier rows, records and journals keep these hashes for months, and later releases compute them again. With a
 word added or removed, a retry would count as other work, and a replay would halt. So the list must never

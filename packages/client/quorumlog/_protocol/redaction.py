@@ -16,7 +16,7 @@ from typing import Final
 from urllib.parse import quote, unquote, unquote_plus
 from uuid import UUID
 
-from .frozen_names import is_credential_name
+from .frozen_names import is_credential_name, is_secret_name
 from .grpc_calls import method_of
 
 MASK: Final = "***"
@@ -167,7 +167,7 @@ def reason_to_omit(name: str, value: object) -> str:
     words, text = _words(name), str(value)
     last = words.rpartition(" ")[2]
     is_noun = (isinstance(value, str | UUID) and last != "id") or _SECRET_NOUN.search(words)
-    if (is_noun and _SECRET_NAME.search(name)) or _is_code(words) or _TOKEN.search(words):
+    if (is_noun and is_secret_name(name)) or _is_code(words) or _TOKEN.search(words):
         return "credential"
     if last in _CONTENT_WORDS or redact(text) != text:
         return "content" if last in _CONTENT_WORDS else "link"
